@@ -51,14 +51,19 @@ class LagMonitor:
 
 
 class DiskMonitor:
-    """Decides whether this node's disk is slow, from the durations of its saves."""
+    """Decides whether this node's disk is slow or hangs, from the durations of its saves."""
 
     __slots__ = (
-        "is_slow", "last_ms", "saved_at", "_config", "_others_ms", "_slow_ms", "_normal_ms", "_now",
+        "is_slow", "is_hung", "save_ms", "last_ms", "saved_at", "_config", "_others_ms", "_slow_ms",
+        "_normal_ms", "_now",
     )  # fmt: skip
 
     def __init__(self, config: Config, now: int) -> None:
         self.is_slow = False
+        self.is_hung = False
+        """Whether the save in flight has taken too long, whatever the other disks do."""
+        self.save_ms = 0
+        """The time that a save currently takes: `last_ms`, or the age of the save in flight."""
         self.last_ms = 0
         """The duration of the latest finished save."""
         self.saved_at = now
@@ -80,9 +85,10 @@ class DiskMonitor:
         """
         config, elapsed, self._now = self._config, now - self._now, now
         very_slow_ms = max(config.very_slow_save_ms, config.election_timeout_ms)
-        own_ms = max(self.last_ms, saving_ms)
+        own_ms = self.save_ms = max(self.last_ms, saving_ms)
         if elapsed > very_slow_ms // 2:
             return  # The whole process was paused, which says nothing about the disk.
+        self.is_hung = saving_ms > config.hung_save_ms
         if others_ms is None and own_ms >= config.slow_save_ms:
             return
         self._others_ms = max(others_ms or 0, min(self._others_ms, very_slow_ms) - elapsed)

@@ -303,7 +303,7 @@ class Follower(NonLeader):
                 heartbeat.read_sequence,
                 node.log.applied,
                 node.impairment,
-                node.disk_ms,
+                node.disk.save_ms,
                 node.low_on_disk,
                 node.has_readers,
             )

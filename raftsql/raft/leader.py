@@ -392,7 +392,7 @@ class Leader:
         node, progress = self.node, self.progress[peer]
         commit = min(node.log.committed, progress.match)
         progress.commit_sent = max(progress.commit_sent, commit)
-        node.send(peer, Heartbeat(node.term, commit, self.sequences.newest, node.disk_ms))
+        node.send(peer, Heartbeat(node.term, commit, self.sequences.newest, node.disk.save_ms))
 
     def _check_peers(self) -> None:
         config, now = self.node.config, self.node.now

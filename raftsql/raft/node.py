@@ -349,7 +349,9 @@ class Node:
 
         Return the messages that were waiting for those saves.
         """
-        self.disk.last_ms, self.disk.saved_at = duration_ms, self.now
+        disk = self.disk
+        disk.save_ms = disk.last_ms = duration_ms
+        disk.saved_at, disk.is_hung = self.now, False
         stored = self.saves.finish(number)
         if stored > self.log.stored:
             self.log.stored = stored
@@ -414,7 +416,7 @@ class Node:
         """
         self.now = now = max(self.now, now)
         config, disk, saves = self.config, self.disk, self.saves
-        others_ms = self.role.others_disk_ms
+        others_ms, was_late = self.role.others_disk_ms, self.lag.is_behind or disk.is_slow
         if self.lag.has_begun or self.leader != NO_NODE:  # Only a leader knows what is due.
             self.lag.check(now, applied=self.log.applied, due=self.role.due_index)
         disk.check(now, saving_ms=saves.age_ms(now), others_ms=others_ms, is_busy=is_busy)
@@ -426,7 +428,8 @@ class Node:
         if needs_probe and is_idle and now - disk.saved_at >= config.probe_interval_ms:
             saves.probe()
             self.has_ready = True
-        self.tick_at = min(self.tick_at, self.role.wake_at())  # A fit node campaigns sooner.
+        if was_late:  # A node that has recovered campaigns sooner.
+            self.tick_at = min(self.tick_at, self.role.wake_at())
 
     def limit_memory(self) -> None:
         """Limit the memory used by the log. The caller must call this method periodically.
@@ -606,7 +609,7 @@ class Node:
         has the latest entries, no other node can win the election (thesis 4.2.2).
         """
         voter = any(m.is_voter(self.id) for m in self.history.since(self.log.committed))
-        able = self.installing is None and not self._disk_hangs
+        able = self.installing is None and not self.disk.is_hung
         return voter and able and not self.removed and (self.is_needed or not self.is_stuck)
 
     @property
@@ -614,7 +617,7 @@ class Node:
         """The reason why this node can't serve clients now, which is false if it can."""
         if self.is_stuck:
             return Impairment.STUCK
-        if self._disk_hangs:
+        if self.disk.is_hung:
             return Impairment.HUNG_DISK
         if self.is_vacuuming:
             return Impairment.VACUUM
@@ -624,15 +627,6 @@ class Node:
         if is_late or self.awaits_file or self.installing is not None:
             return Impairment.BEHIND
         return Impairment.STOPPING if self.is_leaving else Impairment.NONE
-
-    @property
-    def disk_ms(self) -> int:
-        """The time that this node's disk currently takes for a save."""
-        return max(self.disk.last_ms, self.saves.age_ms(self.now))
-
-    @property
-    def _disk_hangs(self) -> bool:
-        return self.saves.age_ms(self.now) > self.config.hung_save_ms
 
     # Vote requests, which are handled the same way in every role.
 

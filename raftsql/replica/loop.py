@@ -33,7 +33,6 @@ from raftsql.raft.messages import (
     Envelope,
     Heartbeat,
     HeartbeatResponse,
-    Impairment,
     Message,
     NodeId,
     SnapshotMeta,
@@ -318,7 +317,6 @@ class ReplicaLoop:
         self.disk_space.refresh()
         is_idle = self.database.is_idle and self.installer.jobs.is_idle
         self.replica.expire(is_busy=not is_idle or self.checkpoints.is_copying_much)
-        self._log_disk_state()
         self.repair.read_ahead()
         self.read_executor.expire()
         self.watches.expire(self.node.now)
@@ -331,11 +329,11 @@ class ReplicaLoop:
         self.wake()
 
     def _log_disk_state(self) -> None:
-        is_sick = self.node.disk.is_slow or self.node.impairment is Impairment.HUNG_DISK
+        is_sick = self.node.disk.is_slow or self.node.disk.is_hung
         if is_sick and not self._disk_was_sick:
             log.warning(
                 "the disk has taken %d ms for a save, so this node can't serve. If it is the"
-                " leader, it hands over as soon as another voter can serve", self.node.disk_ms,
+                " leader, it hands over as soon as another voter can serve", self.node.disk.save_ms,
             )  # fmt: skip
         elif self._disk_was_sick and not is_sick:
             log.warning("the disk has recovered")
@@ -344,6 +342,7 @@ class ReplicaLoop:
     def _maintain(self) -> None:
         # The leader refreshes too, so that it knows the age of its data after losing leadership.
         self.replica.reads.refresh_commit_index()
+        self._log_disk_state()
         self.session_expiry.check(now_ms())
         self.installer.remove_unused_files(leads=self.replica.leads)
         self.log_compaction.check()

@@ -93,7 +93,7 @@ class LocalVacuum:
             self._asked_index = max(self._asked_index, index)
             self._wait_deadline = max(self._wait_deadline, node.now + MAX_WAIT_MS)
         if self._work is not _Work.NONE:
-            if node.disk_ms > MAX_WAIT_MS:
+            if node.disk.save_ms > MAX_WAIT_MS:
                 return skipped(Impairment.HUNG_DISK.description)
             return VacuumStatus(VacuumState.BUSY, Impairment.VACUUM.description)
         if impairment and impairment.is_temporary and node.now < self._wait_deadline:

@@ -223,7 +223,7 @@ def unready_reason(loop: ReplicaLoop, awaited: str) -> str:
     if loop.repair.reason:
         return loop.repair.reason
     if impairment in (Impairment.HUNG_DISK, Impairment.SLOW_DISK):
-        return f"the node {impairment.description}; its latest save took {node.disk_ms} ms"
+        return f"the node {impairment.description}; its latest save took {node.disk.save_ms} ms"
     if node.leader == NO_NODE:
         return "no leader is known"
     if node.installing is not None:
