@@ -118,7 +118,7 @@ class Applier:
     @property
     def running_seconds(self) -> float:
         """Seconds since the current batch started to be applied, or 0 if no batch is running."""
-        if self._running is None or self._replica.suspended:
+        if self._running is None or self._replica.suspended or self._replica.node.is_vacuuming:
             return 0.0
         return time.monotonic() - self._running.started
 
