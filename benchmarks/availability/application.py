@@ -116,18 +116,21 @@ class Application:
         for worker in self._workers:
             worker.thread.join()
 
-    def disruption(self, start: float, end: float) -> Disruption:
-        """Return what the clients saw between two times, and print their errors."""
+    def disruption(self, start: float, end: float, writes_start: float) -> Disruption:
+        """Return what the clients saw between two times, and print their errors.
+
+        Writes count only from `writes_start`.
+        """
         for error in {error for worker in self._workers for error in worker.errors(start)}:
             print(f"    A client saw {error}", flush=True)
         writers = [self._writer, *self._transactions]
         return Disruption(
             seconds=round(end - start, 1),
             read_pause=self._reader.pause(start, end),
-            write_pause=max(worker.pause(start, end) for worker in writers),
+            write_pause=max(worker.pause(writes_start, end) for worker in writers),
             slow_until=round(_end_of_slowness(self._writer.calls, start, end) - start, 1),
-            errors=len(self._reader.errors(start) + self._writer.errors(start)),
-            lost_transactions=sum(len(worker.errors(start)) for worker in self._transactions),
+            errors=len(self._reader.errors(start) + self._writer.errors(writes_start)),
+            lost_transactions=sum(len(each.errors(writes_start)) for each in self._transactions),
         )
 
 

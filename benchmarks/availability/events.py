@@ -21,6 +21,8 @@ from benchmarks.results import RAFTSQL, RQLITE, Cell
 from benchmarks.systems.base import wait_for
 
 DATABASE_MB = 1050
+LONG_KEY = "substr(field0, 1, 700)"
+"""The key of an index of 0.8 GB. A whole value would need an overflow page for each row."""
 SYNCS = "fsync,fdatasync"
 WRITES = f"{SYNCS},pwrite64"
 
@@ -45,8 +47,8 @@ class Site:
         self.operator, self.cluster = operator, operator.cluster
         self.turn_seconds, self.shrink = turn_seconds, shrink
         self.is_loaded = False
-        self.started = 0.0
-        """The start of the current measurement. An event may move it forward."""
+        self.writes_start = 0.0
+        """The time from which the current measurement counts writes. An event may move it."""
         with closing(operator.connect()) as client:
             client.create(TABLE)
             client.load(TABLE.name, [(1, ""), (2, "")])
@@ -77,10 +79,12 @@ class Site:
         self.nodes()
         with closing(Application(self.operator.system, self.cluster.endpoint())) as application:
             wait_for(partial(application.is_served_since, 0), "the application to start")
-            self.started = time.monotonic()
+            start = self.writes_start = time.monotonic()
             yield application
             self.wait(0.5)
-            self.cell.disruption = application.disruption(self.started, time.monotonic())
+            self.cell.disruption = application.disruption(
+                start, time.monotonic(), self.writes_start
+            )
             self.cell.values = [self.cell.disruption.write_pause]
 
     @contextmanager
@@ -140,12 +144,12 @@ _bulk_load = _routine(Site.load)
 
 
 def _stop_after_long_write(site: Site) -> None:
-    """Writers wait for the write itself, so the measurement starts when it has finished."""
+    """Writers wait for the write itself, so their pause counts from its end."""
     leader = site.nodes()[0]
     with site.watch() as application:
-        site.operator.execute(f"CREATE INDEX long_write ON {plan.BIG_TABLE.name} (field0)")
-        site.cell.baseline_seconds = round(time.monotonic() - site.started, 1)
-        site.started = time.monotonic()
+        site.operator.execute(f"CREATE INDEX long_write ON {plan.BIG_TABLE.name} ({LONG_KEY})")
+        site.cell.baseline_seconds = round(time.monotonic() - site.writes_start, 1)
+        site.writes_start = time.monotonic()
         site.cluster.processes[leader].terminate()
         site.cluster.processes[leader].wait(LONG_SECONDS)
         with suppress(TimeoutError):

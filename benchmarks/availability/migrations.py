@@ -16,6 +16,7 @@ import apsw
 from django.db import migrations as ops
 from django.db import models
 from django.db.migrations.state import ProjectState
+from django.db.models.functions import Left
 
 from benchmarks import plan
 from benchmarks.availability.application import TABLE
@@ -133,7 +134,7 @@ MIGRATIONS = [
     Migration("remove-check", "removing a check", ops.RemoveConstraint("Big", _CHECK.name),
               before=[_add("checked"), ops.AddConstraint("Big", _CHECK)]),
     Migration("index", "adding an index",
-              ops.AddIndex("Big", models.Index(fields=["field0"], name="migrated")),
+              ops.AddIndex("Big", models.Index(Left("field0", 40), name="migrated")),
               after=[ops.RemoveIndex("Big", "migrated")], has_baseline=True),
     Migration("rebuild", "changing a type, which rebuilds the table",
               ops.AlterField("Big", "field0", models.CharField(max_length=1000, null=True)),
