@@ -11,8 +11,14 @@ import pytest
 
 from raftsql.replica.write_queue.lock import Turn
 from raftsql.replica.write_queue.transactions import ClientTransaction
-from tests.simulator.replicas.injected_bugs import BUGS, find_bug
-from tests.simulator.replicas.simulation import simulate
+from tests.simulator.replicas.injected_bugs import (
+    BUGS,
+    DEFAULT_SEED,
+    KNOWN_SEEDS,
+    SCENARIOS,
+    find_bug,
+)
+from tests.simulator.replicas.simulation import Scenario, simulate
 from tests.support.marks import sample
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
@@ -81,6 +87,17 @@ def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     assert sum(outcome.repairs > 0 for outcome in outcomes) > len(outcomes) / 2
     assert any(outcome.repairs and not outcome.interventions for outcome in outcomes)
     assert any(outcome.forced_replays for outcome in outcomes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    sorted({(s, KNOWN_SEEDS.get(bug, DEFAULT_SEED)) for bug, s in SCENARIOS.items()}, key=str),
+)
+def test_guarantees_hold_in_directed_scenario(scenario: Scenario, seed: int) -> None:
+    """A scenario that failed without its bug would appear to detect the bug."""
+    outcome = simulate(seed, scenario=scenario)
+    assert outcome.failure is None, outcome.details
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from functools import partial
 from multiprocessing import get_context
 from typing import TypeVar
 
-from tests.simulator.replicas.injected_bugs import BUGS, find_bug
+from tests.simulator.replicas.injected_bugs import BUGS, DEFAULT_SEED, KNOWN_SEEDS, find_bug
 from tests.simulator.replicas.simulation import simulate
 
 T = TypeVar("T")
@@ -78,11 +78,15 @@ def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> I
 
 def report_injected_bugs(jobs: int) -> int:
     """Inject each bug, and print the first seed that detects it and the violated invariant."""
-    undetected = 0
+    undetected, new_seeds = 0, []
     for name, outcome in zip(BUGS, parallel_map(find_bug, BUGS, jobs), strict=True):
         undetected += outcome is None
         result = "UNDETECTED" if outcome is None else f"seed {outcome.seed}: {outcome.failure}"
         print(f"{name}: {result}", flush=True)
+        if outcome is not None and outcome.seed != KNOWN_SEEDS.get(name, DEFAULT_SEED):
+            new_seeds.append(f'    "{name}": {outcome.seed},')
+    if new_seeds:
+        print("\nUpdate these entries of KNOWN_SEEDS:", *new_seeds, sep="\n")
     return 1 if undetected else 0
 
 

@@ -180,7 +180,7 @@ class Client:
         rng = self.sim.rng
         while self.sim.workload_running:
             yield rng.randrange(1, self.sim.think_us)
-            while self.sim.workload_running and self.sim.timeline.now % BURST_EVERY_US < BURST_US:
+            while self.sim.workload_running and self._is_burst():
                 yield from rng.choice([self._increment, self._increment_in_transaction])()
                 yield rng.randrange(1, MS)
             kind = rng.choices(
@@ -200,6 +200,9 @@ class Client:
                 [4, 3, 2, 5, 2, 3, 1, 2, 2, 1, 3],
             )[0]
             yield from kind()
+
+    def _is_burst(self) -> bool:
+        return self.sim.is_always_burst or self.sim.timeline.now % BURST_EVERY_US < BURST_US
 
     def _choose_node(self) -> Process:
         leader = self.sim.leader()

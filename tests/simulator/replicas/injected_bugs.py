@@ -40,7 +40,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from tests.simulator.injected_bugs import assert_bug_is_current
-from tests.simulator.replicas.simulation import Outcome, simulate
+from tests.simulator.replicas.simulation import Outcome, Scenario, simulate
 
 
 def _reads_do_not_wait(self: PendingReads, reads: list[Any]) -> None:
@@ -283,6 +283,13 @@ def injected(name: str) -> Iterator[None]:
         yield
 
 
+SCENARIOS: dict[str, Scenario] = {
+    "a transaction's reads are not validated against a batch in flight": Scenario.CONTENTION,
+    "a stuck node with a longer log never campaigns": Scenario.STUCK_SUCCESSOR,
+    "a stuck leader keeps its leadership": Scenario.STUCK_SUCCESSOR,
+}
+"""The directed scenarios for bugs that random faults rarely reveal."""
+
 KNOWN_SEEDS: dict[str, int] = {
     "only a transaction's last read is validated": 2,
     "a concurrent transaction commits on the plain path without comparing its results": 1,
@@ -292,14 +299,15 @@ KNOWN_SEEDS: dict[str, int] = {
     "a new leader executes before it has applied its log": 7,
     "a write is acknowledged before it is committed": 5,
     "a deposed leader does not roll back": 7,
-    "a transaction's reads are not validated against a batch in flight": 9,
     "the chunks of a deposed leader are applied": 3,
     "a node that copied an entry counts toward the majority": 9,
     "a snapshot from the leader overwrites a stuck node": 2,
-    "a stuck node with a longer log never campaigns": 70,
-    "a stuck leader keeps its leadership": 39,
 }
-"""A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
+"""A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
+
+A change in the core can shift the random sequence, and the search for another seed takes time.
+`python -m tests.simulator.replicas --injected-bugs` prints the entries that need an update.
+"""
 
 DEFAULT_SEED = 4
 """The first seed to try for bugs that are not in `KNOWN_SEEDS`."""
@@ -307,9 +315,11 @@ DEFAULT_SEED = 4
 
 def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:
     """Inject a bug, and return the outcome of the first seed that fails, or None."""
+    scenario = SCENARIOS.get(name, Scenario.RANDOM_FAULTS)
+    corrupt = name in REPAIR_BUGS and name not in SCENARIOS  # A scenario chooses its own victim.
     with injected(name):
         for seed in (KNOWN_SEEDS.get(name, DEFAULT_SEED), *range(1, max_seeds)):
-            outcome = simulate(seed, corrupt=name in REPAIR_BUGS, chunked=name in CHUNK_BUGS)
+            outcome = simulate(seed, corrupt=corrupt, chunked=name in CHUNK_BUGS, scenario=scenario)
             if outcome.failure is not None:
                 assert_bug_is_current(name, outcome.details)
                 return outcome

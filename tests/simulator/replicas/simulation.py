@@ -17,6 +17,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -46,6 +47,7 @@ from tests.simulator.timeline import MS, Clock, Timeline
 CLUSTER = 9
 NODES = 3
 FAULTS_MS = 6_000
+CONTENTION_MS = 1_000
 RECOVERY_MS = 20_000
 REPAIR_RECOVERY_MS = 240_000
 """A recovery from corruption or different builds can take several repairs, with backoff."""
@@ -56,6 +58,16 @@ NEW_BUILD_PROBABILITY = 0.4
 """Probability that a crashed node restarts with a random build, if builds are mixed."""
 FULL_UPGRADE_PROBABILITY = 0.06
 """Probability that a fault restarts all nodes with one random build, if builds are mixed."""
+
+
+class Scenario(Enum):
+    """What happens in the safety phase. The directed scenarios cause one rare situation."""
+
+    RANDOM_FAULTS = auto()
+    CONTENTION = auto()
+    """Batches and transactions update the same rows without a pause."""
+    STUCK_SUCCESSOR = auto()
+    """The leader's successor has to be a stuck node, because only those have the longest log."""
 
 
 @dataclass
@@ -115,7 +127,14 @@ class ReplicaSimulation:
     """The nodes, network, clients and nemesis of one simulation."""
 
     def __init__(
-        self, seed: int, directory: Path, *, trace: bool, corrupt: bool, mixed: bool
+        self,
+        seed: int,
+        directory: Path,
+        scenario: Scenario,
+        *,
+        trace: bool,
+        corrupt: bool,
+        mixed: bool,
     ) -> None:
         self.rng = Random(seed)
         self.repairs = self.forced_replays = self.interventions = self.vacuums = 0
@@ -161,6 +180,9 @@ class ReplicaSimulation:
         self._ballast_rows: dict[int, int] = {}
         """The number of rows that each `UPDATE_BALLAST` has changed, by log index."""
         self.workload_running = True
+        self.scenario = scenario
+        self.has_random_faults = scenario is Scenario.RANDOM_FAULTS
+        self.is_always_burst = scenario is Scenario.CONTENTION
         self.reads = self.transactions = self.crashes = 0
         self.concurrent_commits: Counter[str] = Counter()
         self.mixed_commits: dict[tuple[int, int], Turn] = {}
@@ -332,7 +354,7 @@ class ReplicaSimulation:
     def depose_leader(self) -> None:
         """Crash or isolate the leader, or make it transfer leadership."""
         leader = self.leader()
-        if leader is None or not self.workload_running:
+        if leader is None or not (self.workload_running and self.has_random_faults):
             return
         fault = self.rng.choice(["crash", "isolate", "transfer"])
         self.record("depose", leader.id, fault)
@@ -374,18 +396,19 @@ class ReplicaSimulation:
 
     def run(self) -> None:
         """Run the safety phase, the liveness phase and the final checks."""
+        if not self.has_random_faults:
+            self._remove_chance_faults()
         self._wait(lambda: self.leader() is not None, "a first leader")
         self._prepare()
         for client in self.clients:
             client.begin()
-        self.timeline.after(MS, self._inject_fault)
-        if self.may_diverge:
-            verifier = Verifier(self)
-            verifier.run()
-            Operator(self, verifier).run()
-        self._advance(FAULTS_MS)
-        if self._ends_with_lost_entries:
-            self._lose_leaders_last_entries()
+        match self.scenario:
+            case Scenario.RANDOM_FAULTS:
+                self._run_random_faults()
+            case Scenario.CONTENTION:
+                self._advance(CONTENTION_MS)
+            case Scenario.STUCK_SUCCESSOR:
+                self._force_stuck_successor()
         self.workload_running = False
         self.power_loss_probability = 0.0
         self.network.heal()
@@ -399,12 +422,50 @@ class ReplicaSimulation:
             self._wait(lambda: self._converged() and self._are_equal(), "equal databases")
         self._check()
 
+    def _run_random_faults(self) -> None:
+        self.timeline.after(MS, self._inject_fault)
+        if self.may_diverge:
+            self._start_operator()
+        self._advance(FAULTS_MS)
+        if self._ends_with_lost_entries:
+            self._lose_leaders_last_entries()
+
+    def _start_operator(self) -> None:
+        verifier = Verifier(self)
+        verifier.run()
+        Operator(self, verifier).run()
+
+    def _remove_chance_faults(self) -> None:
+        """Replace the random conditions that could prevent a directed scenario."""
+        self.network.conditions = NetworkConditions.healthy()
+        self.power_loss_probability = 0.0
+        self._disk_us, self._apply_us, self.think_us = 5 * MS, 50, 20 * MS
+        self.clients = [Client(self, number) for number in range(6)]
+        self.active_clients = set(self.clients)
+
+    def _force_stuck_successor(self) -> None:
+        """Crash a leader whose followers are stuck, and expect it to get its role back."""
+        leader = self.leader()
+        assert leader is not None
+        self.corrupt_node, self.may_diverge = leader.id, True
+
+        def corrupt_until_stuck() -> bool:
+            leader.post(leader.incarnation, leader.corrupt)  # A busy node ignores this.
+            return sum(p.is_repairing for p in self.processes.values()) == NODES - 1
+
+        self._wait(corrupt_until_stuck, "stuck followers")
+        self._lose_leaders_last_entries()
+        assert leader.replica is None, "scenario: the leader never had the shortest log"
+        self.workload_running = False
+        self._wait(lambda: leader.leads, "the only healthy node to lead", RECOVERY_MS)
+        self._start_operator()
+
     def _advance(self, ms: int) -> None:
         self.timeline.run(self.timeline.now + ms * MS, max_steps=MAX_STEPS)
 
-    def _wait(self, done: object, description: str) -> None:
+    def _wait(self, done: object, description: str, limit_ms: int = 0) -> None:
         assert callable(done)
-        remaining_ms = REPAIR_RECOVERY_MS if self.may_diverge else RECOVERY_MS
+        remaining_ms = limit_ms or (REPAIR_RECOVERY_MS if self.may_diverge else RECOVERY_MS)
         while not done():
             assert remaining_ms > 0, f"liveness: timed out waiting for {description}"
             remaining_ms -= 50
@@ -536,6 +597,7 @@ def simulate(
     corrupt: bool = False,
     chunked: bool = False,
     mixed: bool = False,
+    scenario: Scenario = Scenario.RANDOM_FAULTS,
 ) -> Outcome:
     """Simulate one seed.
 
@@ -544,17 +606,19 @@ def simulate(
     """
     size = TINY_CHUNK_BYTES[seed % len(TINY_CHUNK_BYTES)] if chunked else chunks.CHUNK_BYTES
     with patch.object(chunks, "CHUNK_BYTES", size):
-        return _simulate(seed, trace=trace, corrupt=corrupt, mixed=mixed)
+        return _simulate(seed, scenario, trace=trace, corrupt=corrupt, mixed=mixed)
 
 
-def _simulate(seed: int, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
+def _simulate(seed: int, scenario: Scenario, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
     shared_memory = Path("/dev/shm")
     directory = Path(
         tempfile.mkdtemp(prefix="raftsql-", dir=shared_memory if shared_memory.is_dir() else None)
     )
     failure, details, sim = None, "", None
     try:
-        sim = ReplicaSimulation(seed, directory, trace=trace, corrupt=corrupt, mixed=mixed)
+        sim = ReplicaSimulation(
+            seed, directory, scenario, trace=trace, corrupt=corrupt, mixed=mixed
+        )
         sim.run()
     except AssertionError as error:
         failure, details = (
