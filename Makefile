@@ -20,7 +20,8 @@ DEPENDENCY_GROUPS := bench dev release
 # Without cached bytecode, a node takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run check format lint typecheck test test-full test-slow test-nightly test-long \
+.PHONY: help run check format lint typecheck typecheck-linux typecheck-macos typecheck-windows \
+	test test-full test-slow test-nightly test-long \
 	test-random test-sqlalchemy test-sqlalchemy-sync test-sqlalchemy-async test-django \
 	simulate simulate-replicas mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent \
 	fuzz-cluster exactly-once faults faults-databases faults-mutants soak bench bench-docs \
@@ -81,9 +82,15 @@ PLATFORM_MYPY := $(BIN)/mypy --no-site-packages --ignore-missing-imports --follo
 	--allow-subclassing-any --allow-untyped-decorators --no-warn-return-any --no-warn-unused-ignores \
 	--disable-error-code call-arg --disable-error-code has-type --disable-error-code misc
 
-typecheck: $(STAMP) ## Run mypy for Linux and macOS, and on the clients for Windows
+typecheck: typecheck-linux typecheck-macos typecheck-windows ## Run mypy for Linux and macOS, and on the clients for Windows
+
+typecheck-linux: $(STAMP)
 	$(BIN)/mypy --platform linux
+
+typecheck-macos: $(STAMP)
 	$(PLATFORM_MYPY) --platform darwin --cache-dir .mypy_cache/darwin
+
+typecheck-windows: $(STAMP)
 	$(PLATFORM_MYPY) --platform win32 --cache-dir .mypy_cache/win32 driver shell raftsql/cli/cluster.py
 
 clean: ## Remove the virtual environment, the built site and the caches
