@@ -42,7 +42,10 @@ def members(url: str) -> dict[int, bool]:
 
 
 @pytest.mark.smoke
-def test_database_survives_killed_process_and_killed_node(cluster: Cluster) -> None:
+def test_database_survives_killed_process_and_killed_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nodes, "fork_server", None)  # Let the hosts start their own children.
     one, two, _ = start_with_orders(cluster)
     assert query(cluster.url, "SELECT name FROM sqlite_schema WHERE name = 't'") == []
     with closing(raftsql.connect(cluster.url + "orders", autocommit=True)) as orders:

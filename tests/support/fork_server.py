@@ -8,7 +8,9 @@ seed. The fault tests don't use the fork server.
 The server forks twice. The intermediate process waits for its child and writes the exit code to a
 pipe, so the test process can wait for it without polling.
 
-Shell commands reach the server through `fork_client.py`.
+Shell commands reach the server through `fork_client.py`. A forked `raftsql up` has the server start
+its nodes, and a forked node has it start its databases. The tests of `raftsql up`, the fault tests
+and the upgrade tests start ordinary processes instead.
 """
 
 from __future__ import annotations
@@ -27,13 +29,21 @@ import termios
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final
+from types import SimpleNamespace
+from typing import IO, Final, NoReturn
 
 MAX_REQUEST_BYTES: Final = 1 << 18
+MAX_REQUEST_FILES: Final = 16
+INHERITED_FILES: Final = "FORK_SERVER_FILES"
+"""The variable that lists the numbers of a request's files, other than the standard streams."""
 PRELOADED: Final = (
     "raftsql.cli.main",
+    "raftsql.cli.backup",
+    "raftsql.cli.cluster",
     "raftsql.server.serve",
     "raftsql.databases.host",
     "raftsql.api.console.app",
@@ -49,6 +59,8 @@ PRELOADED: Final = (
     "uvicorn.protocols.http.h11_impl",
     "uvloop",
 )
+STARTERS: Final = ("raftsql.cli.up", "raftsql.databases.supervisor")
+"""The modules that start nodes or databases. In a forked process, they use the fork server too."""
 
 
 class ForkedProcess:
@@ -96,6 +108,46 @@ class ForkedProcess:
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
+
+
+class ForkedSubprocess(ForkedProcess):
+    """Replaces `subprocess.Popen` in the modules of `STARTERS`, within a forked process."""
+
+    def __init__(
+        self,
+        address: bytes,
+        command: Sequence[str],
+        *,
+        stdin: int | None = None,
+        stdout: IO[bytes] | None = None,
+        stderr: int | None = None,
+        pass_fds: Sequence[int] = (),
+        env: Mapping[str, str] = os.environ,
+        start_new_session: bool = False,  # Every forked process has its own process group.
+    ) -> None:
+        variables = {**env, INHERITED_FILES: " ".join(map(str, pass_fds))}
+        request = _encode([command[0], *command[command.index("-m") :]], variables)
+        (reader, writer), (exit_code, exit_code_writer) = os.pipe(), os.pipe()
+        output = stdout.fileno() if stdout else 1
+        files = [reader, output, output if stderr == subprocess.STDOUT else 2, exit_code_writer]
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
+            server.connect(address)
+            socket.send_fds(server, [request], [*files, *pass_fds])
+            super().__init__(command, int(server.recv(16)), exit_code)
+        os.close(reader)
+        os.close(exit_code_writer)
+        self.stdin = os.fdopen(writer, "wb")
+        if stdin != subprocess.PIPE:
+            self.stdin.close()
+
+
+def _encode(
+    command: Sequence[str], environment: Mapping[str, str], directory: Path | None = None
+) -> bytes:
+    """Return the request that starts a `python -m` command."""
+    variables = [f"{name}={value}" for name, value in environment.items()]
+    words = [str(directory or os.getcwd()), str(len(command) - 1), *command[1:], *variables]
+    return os.fsencode("\0".join(words))
 
 
 class ForkServer:
@@ -152,9 +204,7 @@ class ForkServer:
 
         If stdin is a terminal, it becomes the controlling terminal of the new process.
         """
-        variables = [f"{name}={value}" for name, value in environment.items()]
-        words = [str(directory or os.getcwd()), str(len(command) - 1), *command[1:], *variables]
-        request = os.fsencode("\0".join(words))
+        request = _encode(command, environment, directory)
         exit_code, exit_code_writer = os.pipe()
         try:
             with self._lock:
@@ -218,13 +268,18 @@ def serve(requests: socket.socket, listener: socket.socket) -> None:
     The function returns only in the forked processes.
     """
     for module in PRELOADED:
-        __import__(module)
+        import_module(module)
+    popen = partial(ForkedSubprocess, listener.getsockname())
+    for module in STARTERS:
+        vars(import_module(module))["subprocess"] = SimpleNamespace(
+            **vars(subprocess) | {"Popen": popen}
+        )
     gc.freeze()  # Otherwise each process spends 0.2 s scanning the imported objects at exit.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap the intermediate processes automatically.
     while True:
         readable, _, _ = select.select([requests, listener], [], [])
         caller = requests if requests in readable else listener.accept()[0]
-        request, files, _, _ = socket.recv_fds(caller, MAX_REQUEST_BYTES, 4)
+        request, files, _, _ = socket.recv_fds(caller, MAX_REQUEST_BYTES, MAX_REQUEST_FILES)
         if not request and caller is requests:
             os._exit(0)
         if request and os.fork() == 0:
@@ -239,15 +294,43 @@ def serve(requests: socket.socket, listener: socket.socket) -> None:
             caller.send(str(child).encode())
             requests.close()
             caller.close()
-            for file in files[:3]:
+            for file in files[:3] + files[4:]:
                 os.close(file)
-            _, status = os.waitpid(child, 0)
-            os.write(files[3], str(os.waitstatus_to_exitcode(status)).encode())
-            os._exit(0)
+            _report_exit(child, files[3])
         for file in files:
             os.close(file)
         if caller is not requests:
             caller.close()
+
+
+def _report_exit(child: int, pipe: int) -> NoReturn:
+    """Wait for a process, and write its exit code to a pipe.
+
+    If the pipe's reader exits first, resume the process, as Linux does for a stopped orphan.
+    """
+
+    def resume_orphan() -> None:
+        poller = select.poll()
+        poller.register(pipe, select.POLLERR)
+        poller.poll()
+        with suppress(ProcessLookupError):
+            os.kill(child, signal.SIGCONT)
+
+    threading.Thread(target=resume_orphan, daemon=True).start()
+    _, status = os.waitpid(child, 0)
+    with suppress(BrokenPipeError):
+        os.write(pipe, str(os.waitstatus_to_exitcode(status)).encode())
+    os._exit(0)
+
+
+def _renumber(files: Sequence[int], numbers: Sequence[int]) -> None:
+    """Move file descriptors to the given numbers, which may overlap with the current ones."""
+    copies = [fcntl.fcntl(file, fcntl.F_DUPFD, max(numbers) + 1) for file in files]
+    for file in files:
+        os.close(file)
+    for copy, number in zip(copies, numbers, strict=True):
+        os.dup2(copy, number)
+        os.close(copy)
 
 
 def _set_up_process(files: list[int], directory: str, count: str, *words: str) -> None:
@@ -257,10 +340,10 @@ def _set_up_process(files: list[int], directory: str, count: str, *words: str) -
     environment variables.
     """
     os.chdir(directory)
-    os.close(files[3])
-    for number, file in enumerate(files[:3]):
-        os.dup2(file, number)
-        os.close(file)
+    os.environ.clear()
+    os.environ.update(word.split("=", 1) for word in words[int(count) :])
+    os.close(files.pop(3))
+    _renumber(files, [0, 1, 2, *map(int, os.environ.pop(INHERITED_FILES, "").split())])
     if os.isatty(0):
         os.setsid()
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
@@ -268,8 +351,6 @@ def _set_up_process(files: list[int], directory: str, count: str, *words: str) -
         # Stay in the server's session. Linux divides CPU time equally between sessions, so one
         # session per node would starve the test processes.
         os.setpgid(0, 0)
-    os.environ.clear()
-    os.environ.update(word.split("=", 1) for word in words[int(count) :])
     sys.stdin = io.TextIOWrapper(io.BufferedReader(io.FileIO(0)))
     sys.stdout = io.TextIOWrapper(io.BufferedWriter(io.FileIO(1, "w")))
     sys.stderr = io.TextIOWrapper(
