@@ -15,6 +15,7 @@ and the upgrade tests start ordinary processes instead.
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
 import io
@@ -30,14 +31,21 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from hashlib import sha256
 from importlib import import_module
+from mmap import mmap
 from pathlib import Path
 from tempfile import TemporaryFile
 from types import SimpleNamespace
-from typing import IO, Final, NoReturn
+from typing import IO, Any, Final, NoReturn
+from zlib import crc32
+
+from raftsql_common import scram
 
 MAX_REQUEST_BYTES: Final = 1 << 18
 MAX_REQUEST_FILES: Final = 16
+KEY_SLOTS: Final = 1024
+KEY_SLOT_BYTES: Final = 96
 INHERITED_FILES: Final = "FORK_SERVER_FILES"
 """The variable that lists the numbers of a request's files, other than the standard streams."""
 PRELOADED: Final = (
@@ -48,9 +56,11 @@ PRELOADED: Final = (
     "raftsql.databases.host",
     "raftsql.api.console.app",
     "raftsql_shell.commands",
+    "raftsql_shell.program",
     "raftsql_shell.prompt",
     # A node imports these lazily.
     "cryptography.hazmat.backends.openssl",
+    "grpc._channel",
     "raftsql.server.metrics",
     "raftsql.server.web",
     "raftsql.sql.tree",
@@ -360,9 +370,49 @@ def _set_up_process(files: list[int], directory: str, count: str, *words: str) -
     sys.orig_argv = [sys.executable, "-m", *sys.argv]  # A node uses this to restart itself.
 
 
+def _remember_keys(slots: mmap) -> None:
+    """Share the hashes of passwords among commands, because a hash costs more than most commands.
+
+    Each slot has two keys and a checksum that covers the arguments, so it needs no lock.
+    """
+    derive = scram._keys
+
+    def keys(*arguments: Any) -> tuple[bytes, bytes]:
+        name = repr(arguments).encode()
+        at = crc32(name) % KEY_SLOTS * KEY_SLOT_BYTES
+        slot = slots[at : at + KEY_SLOT_BYTES]
+        if slot[64:] != sha256(name + slot[:64]).digest():
+            slot = b"".join(derive(*arguments))
+            slots[at : at + KEY_SLOT_BYTES] = slot + sha256(name + slot).digest()
+        return slot[:32], slot[32:64]
+
+    scram._keys = keys
+
+
+def _exit_early(codes: list[int]) -> None:
+    """End the process after its threads and exit handlers, if it has chosen an exit code.
+
+    Python would then free every module, which copies the pages that are shared with the server.
+    """
+    if codes:
+        with suppress(OSError, ValueError):  # An ordinary exit reports the error.
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(codes[0])
+
+
 if __name__ == "__main__":
     # gRPC reads this variable on import, before a forked process gets its own environment.
     os.environ["GRPC_VERBOSITY"] = "NONE"
+    exit_codes, key_slots = list[int](), mmap(-1, KEY_SLOTS * KEY_SLOT_BYTES)
+    atexit.register(_exit_early, exit_codes)  # The first handler runs last.
     exec(sys.argv[1], {})
     serve(*(socket.socket(fileno=int(number)) for number in sys.argv[2:]))
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    if sys.argv[0] == "raftsql" and "serve" not in sys.argv:  # Nodes pay the full cost.
+        _remember_keys(key_slots)
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    except SystemExit as error:
+        if isinstance(error.code, int):
+            exit_codes.append(error.code)
+        raise
