@@ -157,6 +157,21 @@ def test_name_of_renamed_field_can_be_used_again(shop: Project) -> None:
     assert sorted(shop.query(indexed)) == [("buyer_id",), ("payer_id",)]
 
 
+def test_change_in_place_keeps_raw_index_and_trigger(shop: Project) -> None:
+    create = [
+        "CREATE INDEX raw_index ON shop_order (note)",
+        "CREATE TRIGGER raw_trigger AFTER INSERT ON shop_order BEGIN SELECT new.note; END",
+    ]
+    raw = "SELECT sql FROM sqlite_schema WHERE name GLOB 'raw_*' ORDER BY name"
+    shop.migrate(ops.RunSQL(create))
+    shop.migrate(ops.AlterField("Order", "cents", models.IntegerField(null=True)))
+    assert [sql for (sql,) in shop.query(raw)] == create
+    with pytest.raises(OperationalError, match="raw_"):
+        shop.migrate(ops.RemoveField("Order", "note"))
+    shop.migrate(ops.AlterField("Order", "cents", models.FloatField(null=True)))  # A rebuild.
+    assert shop.query(raw) == []
+
+
 CHILDREN = {"shop_order", "shop_customer_tags", "shop_customer_friends"}
 
 

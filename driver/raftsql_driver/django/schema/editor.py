@@ -7,7 +7,7 @@ The result equals that of Django's SQLite backend, except that:
 - An altered column keeps its position, whereas a rebuild moves it to the end.
 - A unique constraint that is added to an existing table is a unique index.
 - An index keeps its name when its table or column is renamed.
-- Triggers and indexes from `RunSQL` remain, whereas a rebuild drops them.
+- Triggers and indexes that the model doesn't declare remain, whereas a rebuild drops them.
 
 The choice between a rebuild and ALTER TABLE never depends on the rows, so that every copy of a
 project has the same schema.
