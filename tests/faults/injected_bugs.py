@@ -101,9 +101,8 @@ def _read_without_quorum() -> None:
 def _acknowledge_before_sync() -> None:
     """Acknowledge entries before they are synced.
 
-    The bug also disables inline saves. A follower normally saves small batches in its event loop
-    and can't send anything until the save has finished. Inline saves would therefore usually hide
-    the bug.
+    The bug also keeps the event loop from waiting for small saves. A follower sends nothing during
+    that wait, which would hide the bug while its disk is fast.
     """
     from raftsql.replica import journal_writer
 
