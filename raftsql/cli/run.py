@@ -168,7 +168,8 @@ class Activity:
                 else:
                     self._local_files.add(path)
         for path, created in self._placeholders.items():
-            if path not in self._deleted and (created > 1 or not hook.is_placeholder(path)):
+            is_intact = created == 1 and hook.is_placeholder(path, if_unreadable=True)
+            if not is_intact and path not in self._deleted:
                 self._deleted.add(path)
                 _report(
                     f"warning: {path} was deleted or replaced, but its data is still on the"

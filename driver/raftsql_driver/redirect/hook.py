@@ -7,9 +7,9 @@ Programs also check that their file exists, or change its permissions, so a redi
 *placeholder* file. SQLite would accept an empty file as a new database. The placeholder therefore
 contains text, which makes any process that bypasses the redirect fail.
 
-The placeholder has no data, so the audit hook also rejects copies from or to it. A program that
-deletes it expects an empty database. The deletion is therefore recorded in a *marker* file, and
-connections are refused while the marker exists and the database has tables.
+The placeholder has no data, so the audit hook also rejects reading it, and copies from or to it. A
+program that deletes it expects an empty database. The deletion is therefore recorded in a *marker*
+file, and connections are refused while the marker exists and the database has tables.
 
 Every Python child process loads this file when it starts, even if it belongs to an environment
 without raftsql. The file therefore needs only the standard library of Python 3.8, until the program
@@ -136,7 +136,7 @@ def _touch(path: str) -> None:
 
 def _was_deleted(path: str) -> bool:
     """Return whether a program has deleted or replaced a placeholder, and record that if needed."""
-    if path in _placeholders and not is_placeholder(path):
+    if path in _placeholders and not is_placeholder(path, if_unreadable=True):
         with suppress(OSError), open(path + MARKER_SUFFIX, "w", encoding="utf-8") as marker:
             marker.write(f"{_deleted_error(path)}\n")
             _placeholders.discard(path)
@@ -195,17 +195,23 @@ def _forwarding(base: Any) -> Any:
     return stand_in
 
 
-def starts_with(path: str, content: bytes) -> bool:
+def starts_with(path: str, content: bytes, *, if_unreadable: bool = False) -> bool:
+    """Return whether a file starts with `content`, or `if_unreadable` if that is unknown."""
     try:
-        with open(path, "rb") as file:
-            return file.read(len(content)) == content
-    except OSError:
+        descriptor = os.open(path, os.O_RDONLY)  # The audit hook would reject open().
+        try:
+            return os.read(descriptor, len(content)) == content
+        finally:
+            os.close(descriptor)
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         return False
+    except OSError:
+        return if_unreadable
 
 
-def is_placeholder(path: str) -> bool:
+def is_placeholder(path: str, *, if_unreadable: bool = False) -> bool:
     """Return whether a path contains the text that stands in for a redirected database."""
-    return starts_with(path, PLACEHOLDER)
+    return starts_with(path, PLACEHOLDER, if_unreadable=if_unreadable)
 
 
 def create_placeholder(path: str) -> bool:
@@ -274,17 +280,26 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         for name in arguments:
             if not isinstance(name, int) and _url_of(os.fsdecode(name)):
                 raise _copy_error(os.fsdecode(name))
-    elif event == "shutil.make_archive":
-        directory = canonical(os.path.join(*(os.fsdecode(name or ".") for name in arguments[2:])))
-        for path in map(canonical, _urls.copy()):
-            if os.path.join(path, "").startswith(os.path.join(directory, "")):
-                raise _copy_error(path)
+    elif event == "open" and arguments[1] == "r" and not isinstance(arguments[0], int):
+        _check_read(os.fsdecode(arguments[0]))
+
+
+def _check_read(path: str) -> None:
+    """Reject a placeholder that `open()` is about to read, as tarfile and zipfile would.
+
+    Other modes and `os.open()` are allowed, because programs use them to create or lock the file.
+    """
+    with suppress(OSError):
+        # This runs for every file, so check the size first. A race can have repeated the text.
+        size = os.stat(path).st_size
+        if size and size % len(PLACEHOLDER) == 0 and is_placeholder(path):
+            raise _copy_error(path)
 
 
 def _copy_error(path: str) -> sqlite3.Error:
     return sqlite3.NotSupportedError(
-        f"cannot copy from or to {path}, because it is redirected to raftsql and doesn't contain"
-        " the data; turn off the program's own backups, and use `raftsql backup` and"
+        f"cannot read, copy or overwrite {path}, because it is redirected to raftsql and doesn't"
+        " contain the data; turn off the program's own backups, and use `raftsql backup` and"
         " `raftsql restore`"
     )
 

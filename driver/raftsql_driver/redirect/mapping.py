@@ -31,7 +31,7 @@ def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
     environment variables.
 
     The first connection creates a placeholder file at the path, which SQLite refuses to open.
-    Copying it with `shutil` raises an error, and so does connecting after its deletion.
+    Reading or copying it raises an error, and so does connecting after its deletion.
 
     This function doesn't connect. It issues a `RuntimeWarning` if a path already contains a SQLite
     database, because that file is ignored. It issues another when the process exits, if something

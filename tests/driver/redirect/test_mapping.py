@@ -238,7 +238,7 @@ def test_redirects_libraries(server: FakeServer, table: Any, tmp_path: Path) -> 
 @pytest.mark.e2e
 def test_rejects_copies_of_placeholder(server: FakeServer, table: Any, tmp_path: Path) -> None:
     code = """
-        import os, shutil
+        import os, pathlib, shutil, tarfile, zipfile
         sqlite3.connect("app.db").backup(sqlite3.connect("backup.db"))
         assert sqlite3.connect("backup.db").execute("SELECT * FROM t").fetchall() == []
         os.mkdir("other")
@@ -248,6 +248,14 @@ def test_rejects_copies_of_placeholder(server: FakeServer, table: Any, tmp_path:
         assert fails(shutil.copy2, "backup.db", "app.db")
         assert fails(shutil.copytree, ".", "other/all", ignore=lambda *_: ["other"])
         assert fails(shutil.make_archive, "other/all", "tar")
+        path = pathlib.Path("app.db")
+        assert fails(open, b"app.db", "rb") and fails(path.read_bytes)
+        with tarfile.open("other/a.tar", "w") as tar, zipfile.ZipFile("other/a.zip", "w") as zip:
+            assert fails(tar.add, "app.db") and fails(zip.write, "app.db")
+        assert path.is_file() and os.access(path, os.R_OK)
+        path.touch()
+        path.open("a").close()
+        os.close(os.open(path, os.O_RDONLY))
     """
     run_program(tmp_path, server.url, code)
     assert not (tmp_path / "copy.db").exists()
@@ -270,6 +278,25 @@ def test_refuses_old_data_after_deletion(server: FakeServer, table: Any, tmp_pat
     """
     run_program(tmp_path, server.url, code)
     assert sorted(os.listdir(tmp_path)) == ["app.db", "app.old"]
+
+
+@pytest.mark.e2e
+def test_unreadable_placeholder_does_not_count_as_deleted(
+    server: FakeServer, table: Any, tmp_path: Path
+) -> None:
+    code = """
+        import errno, os, sys
+        sqlite3.connect("app.db")
+
+        def fail_to_open(event, arguments):
+            if event == "open" and str(arguments[0]).endswith("app.db"):
+                raise OSError(errno.EIO, "Input/output error")
+
+        sys.addaudithook(fail_to_open)
+        sqlite3.connect("app.db").execute("SELECT * FROM t")
+    """
+    run_program(tmp_path, server.url, code)
+    assert os.listdir(tmp_path) == ["app.db"]
 
 
 @pytest.mark.e2e
