@@ -18,8 +18,9 @@ from raftsql_driver.errors import ProgrammingError
 MIGRATION_MS: Final = 3_600_000
 """The value in milliseconds to which Django and Alembic migrations increase the timeouts."""
 
-REDIRECT_UNCONTENDED_MS: Final = 3_600_000
-"""How long a redirected program may pause without blocking a writer, in milliseconds."""
+REDIRECT_MS: Final = 3_600_000
+"""How long a redirected program may pause, in milliseconds, if it blocks no writer or has run
+BEGIN EXCLUSIVE."""
 
 _MAX_DIGITS: Final = 12
 
@@ -51,7 +52,17 @@ def for_redirect(current: Timeouts | None) -> Timeouts:
     A node still releases everything when the program's connection closes or stops responding to
     TCP keepalives, and the ordinary timeouts apply as soon as another writer waits.
     """
-    return structs.replace(current or Timeouts(), uncontended_ms=REDIRECT_UNCONTENDED_MS)
+    return structs.replace(current or Timeouts(), uncontended_ms=REDIRECT_MS)
+
+
+def for_exclusive(current: Timeouts | None) -> Timeouts:
+    """Return the timeouts for a redirected BEGIN EXCLUSIVE. Values that were chosen are kept."""
+    current = current or Timeouts()
+    return structs.replace(
+        current,
+        transaction_ms=current.transaction_ms or REDIRECT_MS,
+        idle_ms=current.idle_ms or REDIRECT_MS,
+    )
 
 
 def for_migration(current: Timeouts | None) -> Timeouts:

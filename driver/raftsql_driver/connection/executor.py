@@ -45,7 +45,6 @@ from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions import bulk
 from raftsql_driver.transactions.control import Queued, TransactionControl
-from raftsql_driver.transactions.remote import BEGINS
 
 T = TypeVar("T")
 
@@ -402,7 +401,7 @@ class Executor:
         if traits.control not in (Control.COMMIT, Control.ROLLBACK):
             self.state.trace_statement(sql)
         if traits.control is Control.BEGIN:
-            yield from transactions.begin(BEGINS[traits.argument.upper()], deadline)
+            yield from transactions.execute_begin(traits.argument.upper(), deadline)
         elif traits.control in (Control.COMMIT, Control.ROLLBACK):
             if transactions.current is None and (transactions.autocommit or transactions.is_legacy):
                 word = traits.control.name.lower()

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftsql_common.frames import Begin, Run
-from raftsql_driver import conninfo
+from raftsql_common.frames import Begin, Run, Timeouts
+from raftsql_driver import conninfo, timeouts
 from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL, SQLITE_BUSY
 from raftsql_driver.errors import Error, TimedOut, Unavailable, from_sqlite, sql_error
@@ -42,6 +42,8 @@ class RedirectedTransactions(TransactionControl):
     """The error of a commit that ended a lost transaction, and the request that preceded it."""
     _loss: Error | None = None
     """If the open transaction is a replacement, the error that ended the original one."""
+    _usual_timeouts: Timeouts | None = None
+    """During a BEGIN EXCLUSIVE transaction, the timeouts that apply again after it."""
 
     @property
     def sqlite3_autocommit(self) -> int:
@@ -118,6 +120,18 @@ class RedirectedTransactions(TransactionControl):
             except Unavailable:
                 pass
         return (yield from super().begin(begin, deadline, is_block=is_block))
+
+    def execute_begin(self, mode: str, deadline: float) -> Steps[None]:
+        """Let BEGIN EXCLUSIVE keep its lock while others wait, because it may serve as a mutex."""
+        if mode == "EXCLUSIVE" and self.current is None:
+            self._usual_timeouts = self._state.timeouts
+            self._state.timeouts = timeouts.for_exclusive(self._usual_timeouts)
+        return super().execute_begin(mode, deadline)
+
+    def _forget_transaction(self) -> None:
+        super()._forget_transaction()
+        if self._usual_timeouts is not None:
+            self._state.timeouts, self._usual_timeouts = self._usual_timeouts, None
 
     def _keep_open(self) -> None:
         if self.current is None:

@@ -244,6 +244,10 @@ class TransactionControl:
                 yield from self.rollback()
                 raise
 
+    def execute_begin(self, mode: str, deadline: float) -> Steps[None]:
+        """Execute the statement `BEGIN mode`."""
+        return self.begin(BEGINS[mode], deadline)
+
     def _acquire_write_lock(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
         """Acquire the write lock for the transaction `current`, unless the lock is already held.
 

@@ -173,6 +173,18 @@ def test_extends_only_the_timeout_that_blocks_no_one(server: FakeServer, program
     assert server.frames[-1].timeouts == Timeouts(uncontended_ms=3_600_000)
 
 
+@pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
+def test_only_exclusive_transaction_keeps_its_lock_while_others_wait(
+    server: FakeServer, program: Any, end: str
+) -> None:
+    hour = 3_600_000
+    program.execute("BEGIN EXCLUSIVE")
+    assert server.frames[-1].timeouts == Timeouts(0, hour, hour, hour)
+    program.execute(end)
+    program.execute("BEGIN IMMEDIATE")
+    assert server.frames[-1].timeouts == Timeouts(uncontended_ms=hour)
+
+
 def test_data_version_is_rejected(program: Any) -> None:
     with pytest.raises(sqlite3.NotSupportedError):
         program.execute("PRAGMA main.data_version")
@@ -329,7 +341,6 @@ def test_short_busy_timeout_reports_locked_database(nodes: Nodes) -> None:
     with closing(connect()) as holder, closing(connect(timeout=0.01)) as waiter:
         timeouts = [each.execute("PRAGMA busy_timeout").fetchone() for each in (holder, waiter)]
         assert timeouts == [(5000,), (10,)]
-        holder.execute("PRAGMA idle_transaction_timeout = 60000")
         holder.execute("BEGIN EXCLUSIVE")
         with pytest.raises(sqlite3.OperationalError) as caught:
             waiter.execute("BEGIN IMMEDIATE")
