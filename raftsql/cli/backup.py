@@ -75,7 +75,7 @@ from raftsql_shell.backup import (
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.origins import Origin, check_origin, local_origin_of, origin_of
+from raftsql_shell.origins import Origin, check_origin, describe_restore, local_origin_of, origin_of
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences, only_main
 
@@ -268,9 +268,6 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         if origin.cluster:
             note(f"this file has no users; restore its directory with --only {origin.database}"
                  " to restore them too")  # fmt: skip
-        elif "://" not in options.file:
-            modified = format_time(stored.stat().st_mtime_ns // 1_000_000)
-            origin = origin._replace(time=f"{modified} by the file's modification time")
         _confirm(admin, options.file, origin, options)
         return _restore_file(admin, path, options.file, others, options)
 
@@ -363,9 +360,8 @@ _SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
 
 
 def _confirm(admin: AdminClient, source: str, origin: Origin, options: argparse.Namespace) -> None:
-    target = f"database {admin.database}"
-    plan = [f"source: {source} ({origin})", f"target: {target} at {','.join(admin.address.nodes)}"]
-    confirm_restore(plan, f"the whole {target}", options)
+    plan = describe_restore(source, origin, admin)
+    confirm_restore(plan, f"the whole database {admin.database}", options)
 
 
 DIFFERENT: Final = 1

@@ -70,6 +70,15 @@ def test_restore_rejects_file_of_another_database(
     assert bool(server.restored) is not is_refused
 
 
+def test_restore_goes_by_file_name_if_manifest_is_unreadable(
+    server: ShellServer, shell: CapturingShell, tmp_path: Path
+) -> None:
+    (tmp_path / "orders.db").write_bytes(b"a copy")
+    (tmp_path / "manifest.json").symlink_to("manifest.json")  # Even root can't read this.
+    assert "database orders, not of main" in shell.type(f".restore {tmp_path}/orders.db --yes")
+    assert not server.restored
+
+
 def test_schema_shows_no_control_characters(shell: CapturingShell) -> None:
     shell.type('CREATE TABLE "a\x1b[2J"(b);')
     output = shell.type(".schema")

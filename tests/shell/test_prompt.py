@@ -123,7 +123,7 @@ def test_history_is_saved_and_searchable(
 
 def test_ctrl_d_declines_confirmation(server: ShellServer, open_terminal: Open) -> None:
     terminal = open_terminal(server.url)
-    terminal.enter(".restore a.db").see("[y/N]").type(CTRL_D).see("canceled")
+    terminal.enter(".restore /dev/null").see("[y/N]").type(CTRL_D).see("canceled")
     terminal.enter("SELECT 40 + 2 AS answer;").see("│     42 │")
 
 

@@ -367,8 +367,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     origin = origins.local_origin_of(path, admin.all_databases())
     origins.check_origin(str(path), origin, admin.database)
     target = f"the whole database {admin.database}"
-    if origin.database:
-        shell.note(f"source: {path} ({origin})")
+    shell.note("\n".join(origins.describe_restore(str(path), origin, admin)))
     if not yes:
         if not shell.interactive:
             raise CommandError(f".restore replaces {target}; add --yes to confirm")
