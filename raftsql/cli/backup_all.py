@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import argparse
 import errno
+import fcntl
 import json
 import os
 import re
 import secrets
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from io import BytesIO
 from pathlib import Path
 from tempfile import gettempdir
@@ -67,10 +68,11 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     replaced = [*manifest.NAMES, *names.values()]
     if options.encrypt_to:  # An earlier plain copy would defeat the encryption.
         replaced += [f"{name}.db{suffix}" for name in names for suffix in _EXTENSIONS.values()]
-    scratch = _prepare(destination, replaced, force=options.force)
     cluster = main.leader()["cluster"]
 
     with ExitStack() as stack:
+        stack.enter_context(_locked(destination))
+        scratch = _prepare(destination, replaced, force=options.force)
         saved, missing, written = [], {}, {}
         for name, file in names.items():
             path = written[name] = stack.enter_context(files.temporary_file(scratch))
@@ -85,14 +87,33 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
         if missing and any(file.name in replaced for file in destination.list_files()):
             location = _incomplete_location(location)
         _store(files.destination(location), backup, written, replaced, options.encrypt_to)
+        if not missing:
+            _delete_incomplete(files.destination(_incomplete_location(location)))
     _report(backup, location, time.monotonic() - started, options)
     if missing:
         kept = "" if location == options.file else f", and the one in {options.file} was kept"
         raise CommandError(
             f"the backup in {location} is INCOMPLETE{kept}:" + _list_reasons(missing)
         )
-    _delete_incomplete(files.destination(_incomplete_location(location)))
     return 0
+
+
+@contextmanager
+def _locked(destination: files.Destination) -> Iterator[None]:
+    """Create a local directory, and keep other backups out of it. Object stores have no locks."""
+    with ExitStack() as stack:
+        if isinstance(destination, files.Directory):
+            Files().make_directory(destination.path)
+            descriptor = os.open(destination.path, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise CommandError(
+                    f"another backup is writing to {destination}; wait until it has finished, or"
+                    " choose another directory"
+                ) from None
+        yield
 
 
 def _list_reasons(missing: dict[str, str]) -> str:
@@ -117,7 +138,6 @@ def _prepare(destination: files.Destination, names: list[str], *, force: bool) -
         )
     if not isinstance(destination, files.Directory):
         return Path(gettempdir())
-    Files().make_directory(destination.path)
     for name in names:
         check_target(destination.path / name, force=True)
     return destination.path

@@ -314,6 +314,23 @@ def test_interrupted_overwrite_leaves_a_complete_backup(
     assert (code, allowed, set(contents)) == (0, 2 * len(DATABASES) + 1, before)
 
 
+def test_second_backup_is_refused_while_the_first_stores_its_files(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["backup", "--all", str(tmp_path / "b"), "--force", "--url", url_of(old.nodes)]
+    codes = []
+
+    def start_second_backup(file: Path, name: Path) -> None:
+        monkeypatch.undo()
+        files.publish(file, name)
+        codes.append(main(command))
+
+    monkeypatch.setattr(files, "publish", start_second_backup)
+    assert (main(command), codes) == (0, [1])
+    assert "another backup" in capsys.readouterr().err
+    assert main(command) == 0
+
+
 def test_encrypted_backup_replaces_plain_files(old: Old, tmp_path: Path) -> None:
     target, key = shutil.copytree(old.directory / "plain", tmp_path / "b"), Identity.generate()
     options = "--force", "--encrypt-to", str(key.to_public())
