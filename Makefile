@@ -216,10 +216,11 @@ screenshots: $(STAMP) ## Regenerate the README's terminal recording and the cons
 docs: $(STAMP) ## Build the documentation in site/
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 
-release: $(STAMP) ## Build the packages and test them in clean environments (REPOSITORY=https://...)
+release: $(STAMP) ## Build the packages and the Helm chart, and test the packages in clean environments (REPOSITORY=https://...)
 	@test -n "$(REPOSITORY)" || { echo "missing repository URL: run make release REPOSITORY=https://..."; exit 2; }
 	@git diff --quiet HEAD || { echo "the working tree has uncommitted changes: commit them first"; exit 2; }
-	rm -rf dist
+	rm -rf dist build/chart
+	helm package deploy/helm/raftsql --destination build/chart
 	$(INSTALL) --group release
 	REPOSITORY="$(REPOSITORY)" $(BIN)/python -m build
 	$(BIN)/twine check --strict dist/*

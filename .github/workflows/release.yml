@@ -13,7 +13,7 @@ jobs:
     uses: ./.github/workflows/test.yml
 
   build:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-latest # Includes Helm.
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
@@ -33,6 +33,10 @@ jobs:
         with:
           name: dist
           path: dist
+      - uses: actions/upload-artifact@v5
+        with:
+          name: chart
+          path: build/chart
 
   # This job can publish, so it runs none of the project's code or dependencies.
   publish:
@@ -48,7 +52,11 @@ jobs:
         with:
           name: dist
           path: dist
+      - uses: actions/download-artifact@v6
+        with:
+          name: chart
+          path: chart
       - uses: pypa/gh-action-pypi-publish@release/v1
-      - run: gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*.tar.gz --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes
+      - run: gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*.tar.gz chart/*.tgz --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes
         env:
           GH_TOKEN: ${{ github.token }}

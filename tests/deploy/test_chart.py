@@ -15,6 +15,7 @@ from unittest.mock import Mock, patch
 import pytest
 import yaml
 
+import raftsql
 from raftsql.auth.tls import Certificates
 from raftsql.server.settings import SETTINGS, ServeSettings, host_of
 from tests.deploy.test_compose import image_environment
@@ -67,6 +68,11 @@ def settings_of(objects: Objects, pod: str, directory: Path) -> ServeSettings:
     environment["RAFTSQL_ADVERTISE"] = environment["RAFTSQL_ADVERTISE"].replace("$(POD_NAME)", pod)
     environment["RAFTSQL_CONFIG"] = str(directory / Path(environment["RAFTSQL_CONFIG"]).name)
     return parse_settings(image_environment() | environment)
+
+
+def test_chart_has_version_of_package() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == raftsql.__version__
 
 
 @needs_helm
