@@ -147,7 +147,7 @@ def _quorum_reads_use_lease() -> None:
 
 
 def _unreplicated_clock() -> None:
-    from raftsql.engine.sqlite.connection import UNIX_EPOCH_JULIAN_MS, ClockVFS
+    from raftsql.engine.sqlite.clock_vfs import UNIX_EPOCH_JULIAN_MS, ClockVFS
 
     def now(self: Any) -> int:
         return UNIX_EPOCH_JULIAN_MS + time.time_ns() // 1_000_000

@@ -6,9 +6,9 @@ same on every node. The clock and the random seed come from the log entry, and t
 PRAGMAs are constants in `raftsql_common.sqlite_config`. Nodes compare their builds with
 `fingerprint.py`.
 
-The clock is implemented by a VFS that overrides one method. CURRENT_TIMESTAMP, column defaults and
-triggers therefore use the log entry's clock without any rewriting of SQL. Each writer connection
-has its own VFS.
+The clock is implemented by a VFS (`clock_vfs.py`). CURRENT_TIMESTAMP, column defaults and triggers
+therefore use the log entry's clock without any rewriting of SQL. Each writer connection has its own
+VFS.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from raftsql.engine.functions.registry import (
     reject_call,
 )
 from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.engine.sqlite.clock_vfs import ClockVFS
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.allowlist import BUILD_FUNCTIONS, FTS3_MODULES, LOCAL_FUNCTIONS
 from raftsql.sql.classify import leading_word
@@ -46,9 +47,6 @@ from raftsql_common.sqlite_config import (
 FORMAT_VERSION: Final = 6
 """The version of the database format. A release can't open a database of another format, so a
 change that must support rolling upgrades uses the cluster version instead (`sql/commands.py`)."""
-
-UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000
-"""The Unix epoch in SQLite's time scale: milliseconds since noon on November 24, 4714 BC."""
 
 STATEMENT_CACHE_SIZE: Final = 128
 """The number of prepared statements cached per connection. Preparing a statement costs as much as
@@ -81,18 +79,6 @@ class ConnectionKind(Enum):
     """Runs clients' read-only queries. `Reader` installs its authorizer."""
     SERVICE = "service"
     """Runs internal SQL for backups, checksums and checkpoints, without an authorizer."""
-
-
-class ClockVFS(apsw.VFS):
-    """A VFS that reports `clock_ms` as the current time, and delegates everything else."""
-
-    def __init__(self, base: str) -> None:
-        self.vfs_name = f"raftsql-{id(self):x}"
-        self.clock_ms = 0
-        super().__init__(self.vfs_name, base)
-
-    def xCurrentTimeInt64(self) -> int:
-        return UNIX_EPOCH_JULIAN_MS + self.clock_ms
 
 
 class PinnedEnvironment(FunctionHost):
