@@ -141,7 +141,8 @@ class RaftGroup:
         for peer, status in sorted(node.status().peers.items()):
             if not node.membership.is_voter(peer) or target not in (NO_NODE, peer):
                 continue
-            if status.last_contact_ms >= node.config.election_timeout_ms:
+            # A voter whose disk is saturated by a long replay can be silent for a moment.
+            if status.last_contact_ms >= self._election_seconds * 1000:
                 reasons.append(f"node {peer} is not responding")
             else:
                 impairment = status.impairment or Impairment.BEHIND
