@@ -16,8 +16,10 @@ from benchmarks.runner import Runner, recording_failure
 
 
 def measure(runner: Runner, events: Sequence[Event], shrink: int) -> None:
-    """Put one cluster of each installed system through the events that apply to it."""
-    cells: dict[str, list[Cell]] = {event.scenario: [] for event in events}
+    """Put one cluster of each installed system through the events that apply to it.
+
+    The systems don't take turns, so the earlier results of the other systems are kept.
+    """
     for name, operator in OPERATORS.items():
         selected = [event for event in events if name in event.systems]
         if name not in runner.systems or not selected:
@@ -29,7 +31,7 @@ def measure(runner: Runner, events: Sequence[Event], shrink: int) -> None:
             cell = Cell(event.scenario, LOOPBACK, name, runner.run, system.client.library, "s")
             with recording_failure(cell):
                 site.run(event, cell)
-            cells[event.scenario].append(cell)
-            runner.record(cells[event.scenario])
+            others = (runner.results.find(event.scenario, LOOPBACK, each) for each in OPERATORS)
+            runner.record([cell, *(each for each in others if each and each.system != name)])
             os.sync()
     runner.stop_clusters()
