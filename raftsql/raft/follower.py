@@ -143,7 +143,10 @@ class Follower(NonLeader):
         node = self.node
         if node.now >= self._campaigns_at:
             if node.promotable:
-                node.become_candidate(pre=True)
+                if node.state_is_durable():
+                    node.become_candidate(pre=True)
+                else:  # A candidate may be waiting for this node's vote.
+                    self.postpone()
                 return
             node.set_leader(NO_NODE)
             node.reject_reads(node.read_requests.take_all())
@@ -342,7 +345,7 @@ class Follower(NonLeader):
 class Candidate(NonLeader):
     """A candidate collects a quorum of pre-votes, and then a quorum of votes."""
 
-    __slots__ = ("pre", "forced", "votes")
+    __slots__ = ("pre", "forced", "votes", "_began")
 
     def __init__(self, node: Node, *, pre: bool, forced: bool) -> None:
         super().__init__(node)
@@ -350,6 +353,7 @@ class Candidate(NonLeader):
         self.forced = forced
         """Whether this election is a leadership transfer, so voters ignore the leader's lease."""
         self.votes: dict[NodeId, bool | None] = dict.fromkeys(node.membership.voters)
+        self._began = node.now
         self.deadline = node.now + self._retry_ms()
 
     def _retry_ms(self) -> int:
@@ -380,6 +384,8 @@ class Candidate(NonLeader):
         """Count this node's vote for itself, once the vote is durable."""
         own = self.votes.get(self.node.id, False)
         if not self.pre and own is None and self.node.state_is_durable():
+            # The requests leave only now, and the voters' disks may be as slow as this one.
+            self.deadline += 2 * min(self.node.now - self._began, self.node.config.hung_save_ms)
             self._count(self.node.id, granted=True)
 
     def _count(self, voter: NodeId, *, granted: bool) -> None:

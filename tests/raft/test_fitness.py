@@ -51,6 +51,16 @@ def test_leader_stays_if_all_disks_are_slow(disk_ms: int) -> None:
     assert (cluster.leader, cluster[1].term) == (1, term)
 
 
+@pytest.mark.parametrize("disk_ms", [400, 1_000, 3_000])
+def test_first_election_succeeds_if_all_disks_are_slow(disk_ms: int) -> None:
+    """The candidate's vote and the voter's are saved one after the other."""
+    cluster = leading(1, 2, 3)
+    term, disks = cluster[1].term, dict.fromkeys((1, 2, 3), disk_ms)
+    cluster.do(1, lambda node: node.transfer_leadership(2))
+    run(cluster, 3 * disk_ms + 1_000, disks, writes=False)
+    assert (cluster.leader, cluster[2].term) == (2, term + 1)
+
+
 def test_leader_stays_if_every_majority_needs_a_slow_disk() -> None:
     cluster = leading(1, 2, 3)
     run(cluster, 6_000, {1: 500, 2: 500})
