@@ -113,9 +113,16 @@ def evict(pod: str) -> None:
     kubectl("create", "--raw", path, "--filename=-", stdin=eviction)
 
 
+def delete_pods(*pods: str) -> None:
+    """kubectl's own wait can miss a deletion if a pod with the same name follows at once."""
+    old = {uid for name, uid in uids().items() if name in pods}
+    kubectl("delete", "pod", *pods, "--wait=false")
+    wait_for(lambda: old.isdisjoint(uids().values()), f"the deletion of {pods}")
+
+
 def delete_volumes(*pods: str) -> None:
     kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods), "--wait=false")
-    kubectl("delete", "pod", *pods)
+    delete_pods(*pods)
 
 
 def wait_until_ready(*pods: str) -> None:
@@ -302,7 +309,7 @@ def install(release: Release, writer: Writer) -> None:
 
 
 def delete_leader(release: Release) -> None:
-    kubectl("delete", "pod", release.leader())
+    delete_pods(release.leader())
     release.wait_until_healed()
 
 
@@ -366,11 +373,11 @@ def restarts(pod: str) -> int:
 def upgrade_while_pod_is_down(release: Release) -> None:
     open_volume("raftsql-0")
     kubectl("exec", "rescue", "--", "mv", f"{DATA}/identity", f"{DATA}/hidden")
-    kubectl("delete", "pod", "raftsql-0")
+    delete_pods("raftsql-0")
     release.values["settings.slow_statement_ms"] = 3000
     with stalled_upgrade(release, "raftsql-0") as helm:
         kubectl("exec", "rescue", "--", "mv", f"{DATA}/hidden", f"{DATA}/identity")
-        kubectl("delete", "pod", "rescue", "raftsql-0", "--now")
+        kubectl("delete", "pod", "rescue", "raftsql-0", "--now", "--wait=false")
         check(helm.wait() == 0, "the upgrade did not continue")
     release.check_voters(3)
 
