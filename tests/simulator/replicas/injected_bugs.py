@@ -291,17 +291,15 @@ SCENARIOS: dict[str, Scenario] = {
 """The directed scenarios for bugs that random faults rarely reveal."""
 
 KNOWN_SEEDS: dict[str, int] = {
-    "only a transaction's last read is validated": 2,
-    "a concurrent transaction commits on the plain path without comparing its results": 1,
     "a retried write is applied again": 5,
     "a write with an unknown outcome is reported as failed": 15,
-    "a COMMIT is acknowledged before a majority has it": 2,
+    "a COMMIT is acknowledged before a majority has it": 7,
     "a new leader executes before it has applied its log": 7,
-    "a write is acknowledged before it is committed": 5,
-    "a deposed leader does not roll back": 7,
-    "the chunks of a deposed leader are applied": 3,
-    "a node that copied an entry counts toward the majority": 9,
-    "a snapshot from the leader overwrites a stuck node": 2,
+    "a write is acknowledged before it is committed": 3,
+    "a deposed leader does not roll back": 1,
+    "the chunks of a deposed leader are applied": 1,
+    "a node that copied an entry counts toward the majority": 6,
+    "a snapshot from the leader overwrites a stuck node": 6,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
 
