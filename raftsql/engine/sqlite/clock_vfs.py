@@ -44,7 +44,11 @@ def _structure_of(name: str) -> _Structure:
 
 
 class ClockVFS(apsw.VFS):
-    """A VFS that reports `clock_ms` as the current time, and delegates everything else."""
+    """A VFS that reports `clock_ms` as the current time, and delegates everything else.
+
+    APSW doesn't recognize the changed structure as its own, so a connection holds no reference to
+    this object. The caller must keep one until the connection is closed.
+    """
 
     def __init__(self, base: str) -> None:
         self.vfs_name = f"raftsql-{id(self):x}"

@@ -13,8 +13,8 @@ VFS.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -158,11 +158,22 @@ def open_writer(
     _require_utc()
     pinned = PinnedEnvironment(base)
     connection = open_connection(path, ConnectionKind.WRITER, vfs=pinned.vfs.vfs_name)
-    pinned.install(connection)
+    with _closing_on_error(connection):
+        pinned.install(connection)  # From now on, these functions keep the VFS alive.
     authorizer = Authorizer(connection)
     _allow_in_queries(connection, authorizer)
     connection.authorizer = authorizer.writing
     return connection, pinned, authorizer
+
+
+@contextmanager
+def _closing_on_error(connection: apsw.Connection) -> Iterator[None]:
+    """Keep a traceback from holding a connection open, which could then outlive its VFS."""
+    try:
+        yield
+    except BaseException:
+        connection.close(force=True)
+        raise
 
 
 def _require_utc() -> None:
@@ -186,7 +197,6 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
 
     Readers use the system's clock and random numbers, because they do not change any data.
     """
-    writes = kind is ConnectionKind.WRITER
     mode = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
     connection = apsw.Connection(
         str(path),
@@ -194,6 +204,12 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         vfs=vfs or None,
         statementcachesize=STATEMENT_CACHE_SIZE,
     )
+    with _closing_on_error(connection):
+        _configure(connection, kind)
+    return connection
+
+
+def _configure(connection: apsw.Connection, kind: ConnectionKind) -> None:
     for limit, maximum in LIMITS.items():
         connection.limit(limit, maximum)
     for option, setting in (READER_CONFIG if kind is ConnectionKind.READER else DB_CONFIG).items():
@@ -202,7 +218,7 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         connection.create_module(module, None)  # This removes the module.
     # On macOS, a plain fsync does not flush the drive's cache. Other systems ignore this pragma.
     connection.execute("PRAGMA fullfsync = ON")
-    if writes:
+    if kind is ConnectionKind.WRITER:
         connection.set_busy_timeout(OPEN_BUSY_TIMEOUT_MS)  # `PRAGMAS` turns it off again.
         _set_format(connection)
     for pragma, value in PRAGMAS.items():
@@ -211,7 +227,6 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         add_functions(connection)
     if kind is ConnectionKind.READER:
         connection.execute("PRAGMA query_only = ON")
-    return connection
 
 
 def _set_format(connection: apsw.Connection) -> None:

@@ -23,3 +23,12 @@ def test_writer_uses_native_files(tmp_path: Path) -> None:
 def test_reports_file_that_cannot_be_opened(tmp_path: Path) -> None:
     with pytest.raises(apsw.CantOpenError):
         open_writer(tmp_path / "missing" / "db")
+
+
+def test_failed_connection_does_not_outlive_its_vfs(tmp_path: Path) -> None:
+    (tmp_path / "db").write_bytes(b"not a database" * 100)
+    before = apsw.connections()
+    with pytest.raises(apsw.NotADBError) as caught:
+        open_writer(tmp_path / "db")
+    assert caught.traceback, "the traceback refers to the connection"
+    assert [each for each in apsw.connections() if each not in before] == []
