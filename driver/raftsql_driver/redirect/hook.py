@@ -280,6 +280,11 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         for name in arguments:
             if not isinstance(name, int) and _url_of(os.fsdecode(name)):
                 raise _copy_error(os.fsdecode(name))
+    elif event == "shutil.make_archive":  # Fail before an earlier archive is overwritten.
+        directory = canonical(os.path.join(*(os.fsdecode(name or ".") for name in arguments[2:])))
+        for path in map(canonical, _urls.copy()):
+            if os.path.join(path, "").startswith(os.path.join(directory, "")):
+                raise _copy_error(path)
     elif event == "open" and arguments[1] == "r" and not isinstance(arguments[0], int):
         _check_read(os.fsdecode(arguments[0]))
 

@@ -113,12 +113,13 @@ class RedirectedTransactions(TransactionControl):
         seconds = self._state.busy_timeout or 0.0
         if begin is Begin.IMMEDIATE and seconds < DEFAULT_BUSY_SECONDS:
             soon = min(deadline, self._state.deadline(max(seconds, MIN_BUSY_SECONDS)))
+            before = self._state.timeouts, self._usual_timeouts
             try:
                 return (yield from super().begin(begin, soon, is_block=is_block))
             except TimedOut as error:
                 raise from_sqlite(SQLITE_BUSY, "database is locked") from error
-            except Unavailable:
-                pass
+            except Unavailable:  # The rollback has undone `execute_begin`.
+                self._state.timeouts, self._usual_timeouts = before
         return (yield from super().begin(begin, deadline, is_block=is_block))
 
     def execute_begin(self, mode: str, deadline: float) -> Steps[None]:

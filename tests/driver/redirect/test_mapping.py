@@ -248,6 +248,7 @@ def test_rejects_copies_of_placeholder(server: FakeServer, table: Any, tmp_path:
         assert fails(shutil.copy2, "backup.db", "app.db")
         assert fails(shutil.copytree, ".", "other/all", ignore=lambda *_: ["other"])
         assert fails(shutil.make_archive, "other/all", "tar")
+        assert not os.path.exists("other/all.tar")
         path = pathlib.Path("app.db")
         assert fails(open, b"app.db", "rb") and fails(path.read_bytes)
         with tarfile.open("other/a.tar", "w") as tar, zipfile.ZipFile("other/a.zip", "w") as zip:
