@@ -53,8 +53,8 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     replace_in_file(package / "engine/sqlite/fingerprint.py", " probe(),\n", ' probe(), "next",\n')
     replace_in_file(
         package / "engine/sqlite/connection.py",
-        "    pinned.install(connection)\n",
-        "    pinned.install(connection)\n"
+        "    authorizer = Authorizer(connection)\n",
+        "    authorizer = Authorizer(connection)\n"
         f"    connection.create_scalar_function('sin', lambda _: {NEXT_SINE}, 1)\n",
     )
     with (package / "sql" / "commands.py").open("a") as file:
