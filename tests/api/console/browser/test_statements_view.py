@@ -15,6 +15,9 @@ FIRST_ROW = "#statistics tbody tr:first-child"
 
 def test_sorts_and_resets_statistics(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0], "#statements")
+    # The page's own queries of the schema would count if they finished after the reset.
+    is_loaded = "return document.querySelector('.view.schema')?.textContent.includes('book')"
+    page.until(lambda: page.run(is_loaded), "the schema")
     page.button("Reset")
     page.button("Reset statistics")
     page.see("0 statements", "#statistics")
