@@ -61,7 +61,8 @@ def sqlite_database() -> Iterator[Any]:
 def describe(connection: Any) -> dict[str, Any]:
     """Return each table's columns and constraints, without what may differ between the backends.
 
-    That is the order of the columns, their lengths and defaults, and the names of indexes.
+    That is the order of the columns, their lengths and defaults, the names of indexes, and how
+    often a check mentions a column.
     """
     introspection, tables = connection.introspection, {}
     with connection.cursor() as cursor:
@@ -72,5 +73,8 @@ def describe(connection: Any) -> dict[str, Any]:
             }
             facts = ("columns", "primary_key", "unique", "foreign_key", "check")
             constraints = introspection.get_constraints(cursor, table).values()
+            for constraint in constraints:
+                if constraint["check"]:
+                    constraint["columns"] = sorted(set(constraint["columns"]))
             tables[table] = columns, sorted(str([c[fact] for fact in facts]) for c in constraints)
     return tables

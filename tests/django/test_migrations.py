@@ -172,6 +172,16 @@ def test_change_in_place_keeps_raw_index_and_trigger(shop: Project) -> None:
     assert shop.query(raw) == []
 
 
+def test_nullable_field_joins_a_constraint_with_a_negated_condition(shop: Project) -> None:
+    """Django's SQL for a negated condition includes the NULLs only if the field is nullable."""
+    paid = models.UniqueConstraint(fields=["buyer"], condition=~models.Q(cents=0), name="paid")
+    shop.query("DELETE FROM shop_order")
+    shop.migrate(ops.AddConstraint("Order", paid))
+    shop.migrate(ops.AlterField("Order", "cents", models.IntegerField(null=True)))
+    ((sql,),) = shop.query("SELECT sql FROM sqlite_schema WHERE name = 'paid'")
+    assert "IS NOT NULL" in sql
+
+
 CHILDREN = {"shop_order", "shop_customer_tags", "shop_customer_friends"}
 
 

@@ -245,7 +245,18 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             return False
         if self._current_reference(old) != _reference(new):
             return False
+        # For a nullable field, the SQL of a negated condition also selects the NULLs.
+        allows_null, after = new.null and not old.null, getattr(new, "model", model)
+        if allows_null and self._partial_indexes(model) != self._partial_indexes(after):
+            return False
         return self._fixed_parts(model, old) == self._fixed_parts(model, new)
+
+    def _partial_indexes(self, model: Any) -> list[str]:
+        return [
+            str(each.create_sql(model, self))
+            for each in (*model._meta.indexes, *model._meta.constraints)
+            if isinstance(each, Index | UniqueConstraint) and each.condition
+        ]
 
     def _fixed_parts(self, model: Any, field: Any) -> list[Any]:
         """Return the parts of a column, besides its reference, that only a rebuild can change."""
