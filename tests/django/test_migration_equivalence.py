@@ -94,7 +94,10 @@ class Generator:
     def constraint(self, name: str) -> Any:
         if self.pick([True, False]):
             return models.UniqueConstraint(fields=[name], name=f"unique_{name}")
-        value = self.pick(DEFAULTS[type(self.fields[name])])
+        kind = type(self.fields[name])
+        value = self.pick(DEFAULTS[kind])
+        if kind is models.PositiveIntegerField:
+            value = abs(value)  # Django can't compile a condition that the field's range decides.
         return models.CheckConstraint(condition=~models.Q(**{name: value}), name=f"check_{name}")
 
 
