@@ -14,18 +14,22 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 import apsw
 from blake3 import blake3
+from msgspec.structs import replace
 
 from raftsql.auth.authenticator import CallRejected
+from raftsql.backup.archive import format_time
 from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.checksum import Checksum, compare
+from raftsql.engine.files.snapshot import open_immutable
+from raftsql.engine.sqlite import system_tables
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import (
@@ -38,6 +42,7 @@ from raftsql.replica.database import (
 )
 from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql.util.threads import JobThread
+from raftsql_common.backup_label import Origin, add_label
 from raftsql_proto import admin_pb2
 
 MAX_BACKUPS: Final = 2
@@ -76,14 +81,14 @@ class Backups:
         for leftover in database.files.directory.glob("backup-*.copy"):
             leftover.unlink(missing_ok=True)
 
-    async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
-        """Copy the database and yield the copy in parts.
+    async def stream(self, origin: Origin, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
+        """Copy the database, label the copy with `origin`, and yield it in parts.
 
         Closing the iterator cancels the backup. So does a client that stops reading, because it
         would otherwise keep other backups from starting. Raises BackupError.
         """
         loop = asyncio.get_running_loop()
-        async with self._job(stale=stale) as job, aclosing(self._parts(job)) as parts:
+        async with self._job(stale=stale) as job, aclosing(self._parts(job, origin)) as parts:
             async for part in parts:
                 timer = loop.call_later(STALL_SECONDS, self._end, job)
                 try:
@@ -96,8 +101,8 @@ class Backups:
                         f" {STALL_SECONDS:g} s"
                     )
 
-    async def _parts(self, job: _Job) -> AsyncGenerator[admin_pb2.BackupPart, None]:
-        copying = asyncio.create_task(job.thread.run(job.open_copy))
+    async def _parts(self, job: _Job, origin: Origin) -> AsyncGenerator[admin_pb2.BackupPart, None]:
+        copying = asyncio.create_task(job.thread.run(lambda: job.open_copy(origin)))
         try:
             while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:
                 yield admin_pb2.BackupPart(copied_percent=job.percent)
@@ -176,11 +181,15 @@ class _Job:
         if self._is_closed:
             raise JobCancelled("the client canceled the backup")
 
-    def open_copy(self) -> tuple[IO[bytes], int]:
+    def open_copy(self, origin: Origin) -> tuple[IO[bytes], int]:
         """Copy the database without internal tables. Return the open, unlinked file and its
         size."""
         self.copy()
+        with closing(open_immutable(self.target)) as connection:
+            # The current time would misdate the copy of a node that has fallen behind.
+            _, clock_ms = system_tables.position(connection)
         remove_internals(self.target)
+        add_label(self.target, replace(origin, time=format_time(clock_ms) if clock_ms else ""))
         self._file = self.target.open("r+b")
         size = self.target.stat().st_size
         self.target.unlink()

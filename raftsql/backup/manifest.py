@@ -3,8 +3,6 @@
 `raftsql backup --all` writes one backup file for each database, and then `manifest.json`. A
 directory without a manifest is unusable. The manifest lists each database with the digest of its
 file, and with its users. It contains password verifiers, so it is encrypted like the other files.
-
-The shell reads the names and times too, in `raftsql_shell.origins`.
 """
 
 from __future__ import annotations

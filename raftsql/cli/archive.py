@@ -34,9 +34,9 @@ from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import Access
+from raftsql_common.backup_label import Origin
 from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.origins import Origin
 from raftsql_shell.output import CommandError, Progress
 
 MAX_LISTED_FILES: Final = 20

@@ -23,7 +23,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.api.status import printable_line
-from raftsql.backup import encryption, files
+from raftsql.backup import encryption, files, manifest
 from raftsql.backup.archive import (
     END_OF_TIME_MS,
     ArchiveError,
@@ -57,13 +57,14 @@ from raftsql.cli.cluster import report_errors
 from raftsql.cli.restore_all import restore_all
 from raftsql.engine.files.backup import checksum_of
 from raftsql.engine.files.restore import describe_corruption, header_problem
-from raftsql.engine.files.snapshot import FILE_HEADER_BYTES
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
 from raftsql.replica.database import bootstrap_branch
 from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
+from raftsql_common.backup_label import Origin, read_label
+from raftsql_common.file_header import FILE_HEADER_BYTES
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.backup import (
@@ -75,7 +76,7 @@ from raftsql_shell.backup import (
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.origins import Origin, check_origin, describe_restore, local_origin_of, origin_of
+from raftsql_shell.origins import check_origin, describe_restore, unlabeled_origin
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences, only_main
 
@@ -263,25 +264,14 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         check_closed(path)
         _check_header(path, options.file)
         others = admin.other_databases()
-        origin = _origin_of(options.file, admin.all_databases())
+        with files.open_decompressed(path) as (file, _):
+            origin = read_label(file) or unlabeled_origin(options.file)
         check_origin(options.file, origin, options.source_database or admin.database)
-        if origin.cluster:
+        if origin.database and any(stored.with_name(name).exists() for name in manifest.NAMES):
             note(f"this file has no users; restore its directory with --only {origin.database}"
                  " to restore them too")  # fmt: skip
         _confirm(admin, options.file, origin, options)
         return _restore_file(admin, path, options.file, others, options)
-
-
-def _origin_of(file: str, databases: list[str]) -> Origin:
-    if "://" not in file:
-        return local_origin_of(Path(file), databases)
-    directory, _, name = file.rpartition("/")
-
-    def read(other: str) -> bytes:
-        with local_path(f"{directory}/{other}") as path:
-            return path.read_bytes()
-
-    return origin_of(name, read, databases)
 
 
 def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:

@@ -33,6 +33,7 @@ from raftsql.replica.database import SPARE_BYTES
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unauthenticated
 from raftsql_shell.backup import restore
+from raftsql_shell.origins import describe_origin
 from raftsql_shell.output import CommandError, pluralize
 
 TEMPORARY_ADMIN: Final = "raftsql-restore"
@@ -138,7 +139,7 @@ def _check_capacity(main: AdminClient, sources: list[Source], existing: dict[str
 def _confirm(main: AdminClient, sources: list[Source], options: argparse.Namespace) -> None:
     names = [source.name for source in sources]
     plan = [f"source: {options.file or options.source or 'the configured archive'}"]
-    plan += [f"  {source.origin}" for source in sources]
+    plan += [f"  {describe_origin(source.origin)}" for source in sources]
     cluster = f"cluster {main.leader()['cluster']} at {','.join(main.address.nodes)}"
     plan.append(f"target: {', '.join(names)} in {cluster}")
     confirm_restore(plan, f"the data and the users of {', '.join(names)}", options)

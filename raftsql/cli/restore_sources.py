@@ -37,10 +37,10 @@ from raftsql.cli.archive import (
 from raftsql.cli.backup_files import decrypted, local_path, note
 from raftsql.engine.files import restore
 from raftsql.sql.access import Access
+from raftsql_common.backup_label import Origin
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_closed
-from raftsql_shell.origins import Origin
 from raftsql_shell.output import CommandError, Progress, reason
 
 
@@ -186,7 +186,7 @@ def _rebuild(
     users = _decrypt_users(rebuilt.access, opened)
     required_login = rebuilt.access.is_enabled or _had_users_later(opened, point)
     label, origin = f"the archived state at {point}", opened.origin_at(point)
-    origin = origin._replace(cluster=cluster)
+    origin = msgspec.structs.replace(origin, cluster=cluster)
     return Source(origin.database, rebuilt.path, users, label, origin, required_login), rebuilt
 
 

@@ -47,6 +47,7 @@ from raftsql.server.logs import FAILED, ExitContext, LogContext
 from raftsql.server.node import NodeServer, Tls, load_tls
 from raftsql.server.settings import Configuration
 from raftsql.storage.datadir import DataDir
+from raftsql_common.backup_label import Origin
 
 if TYPE_CHECKING:
     from raftsql.databases.relay import ChildApplication
@@ -110,6 +111,9 @@ class ChildServer(NodeServer):
         peers.main = self._main
         peers.observers.append(self._pace)
         return peers
+
+    def _origin(self, database: Database) -> Origin:
+        return Origin(self._start.state.cluster_id, self._start.entry.name)
 
     # Connections.
 

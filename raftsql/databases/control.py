@@ -29,6 +29,7 @@ LENGTH_BYTES: Final = 4
 class HostState(Struct, tag=True, frozen=True):
     """What a host knows about `main`, which may be outdated. It is sent whenever it changes."""
 
+    cluster_id: str
     plan: Plan
     addresses: dict[NodeId, str]
     preferred_host: NodeId

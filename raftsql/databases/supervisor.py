@@ -440,6 +440,7 @@ class Supervisor:
     def _state_for(self, entry: Entry) -> HostState:
         membership = self._main.group.membership
         return HostState(
+            self._main.group.cluster_id,
             Plan.of(membership, self._main.state.access),
             {node: member.address for node, member in membership.members.items()},
             preferred_host(membership, entry.slot),

@@ -66,7 +66,9 @@ from raftsql.sql.classify import Mode
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir
 from raftsql_common import platform
+from raftsql_common.backup_label import Origin
 from raftsql_common.frames import Timeouts
+from raftsql_common.routing import MAIN
 from raftsql_proto.admin_pb2_grpc import add_AdminServicer_to_server
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from raftsql_proto.users_pb2_grpc import add_UsersServicer_to_server
@@ -151,6 +153,10 @@ class NodeServer:
 
     def _create_peers(self) -> Peers:
         return Peers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+
+    def _origin(self, database: Database) -> Origin:
+        """Return the cluster and the database that this node's backups belong to."""
+        return Origin(database.group.cluster_id, MAIN)
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
         add_AdminServicer_to_server(self.admin, server)
@@ -241,7 +247,7 @@ class NodeServer:
             bytes_per_second=settings.transfer_bytes_per_second,
         )
         self.peers.start(database, self.file_transfer)
-        self.admin.attach(database, self.file_transfer, Mode(settings.mode))
+        self.admin.attach(database, self.file_transfer, Mode(settings.mode), self._origin(database))
         self.audit.node = me.node
         self.authenticator.cluster = me.cluster
         self.authenticator.attach(

@@ -17,7 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from threading import Lock
@@ -206,12 +206,6 @@ class AdminClient:
             return []
         status = self.call("Status", member=member) if member else self.leader()
         return [database["name"] for database in status["databases"]]
-
-    def all_databases(self) -> list[str]:
-        """Return `main`, and the other databases if this user may list them."""
-        with suppress(CommandError):
-            return [routing.MAIN, *self.main.other_databases()]
-        return [routing.MAIN]
 
     def roster(self) -> Roster:
         """Return the members, and how the other databases differ from them."""

@@ -231,6 +231,18 @@ def test_restores_file_of_another_database_only_on_request(old: Old, tmp_path: P
         assert query(nodes.url, "SELECT * FROM t") == [("orders",)]
 
 
+@pytest.mark.parametrize("options", [[], ["--gzip"], ["--zstd"]])
+def test_single_backup_names_its_origin_whatever_its_file_name(
+    old: Old, untouched: AdminCluster, tmp_path: Path, options: list[str]
+) -> None:
+    file, url = tmp_path / "main.db", url_of(old.nodes, database="orders")
+    assert old.nodes.run("backup", file, *options, url=url).code == 0
+    result = untouched.run("restore", file, "--yes")
+    assert (result.code, "database orders, not of main" in result.err) == (1, True)
+    origin = f"cluster {manifest_in(old.directory / 'plain').cluster}, database orders, time 20"
+    assert origin in old.nodes.run("restore", file, url=url).err
+
+
 def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
     old: Old, tmp_path: Path
 ) -> None:

@@ -14,6 +14,7 @@ from raftsql.backup import backups as backup_service
 from raftsql.backup.backups import BackupError, Backups, NodeChecksum, comparison_report
 from raftsql.engine.files import snapshot
 from raftsql.engine.files.checksum import Checksum, TableChecksum
+from raftsql_common.backup_label import Origin
 from tests.support.admin_cluster import query_file
 from tests.support.single_node import SingleNode
 from tests.support.waiting import until
@@ -41,7 +42,7 @@ async def until_copies_removed(solo: SingleNode) -> None:
 
 
 async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: Path) -> None:
-    parts = [part async for part in Backups(solo.database).stream(stale=False)]
+    parts = [part async for part in Backups(solo.database).stream(Origin(), stale=False)]
     content = b"".join(part.data for part in parts)
     digest = blake3()
     digest.update(content)
@@ -58,7 +59,7 @@ async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: P
 
 async def test_abandoned_backup_releases_its_resources(solo: SingleNode) -> None:
     backups = Backups(solo.database)
-    stream = backups.stream(stale=True)
+    stream = backups.stream(Origin(), stale=True)
     assert await anext(stream)
     await stream.aclose()
     await until_copies_removed(solo)
@@ -71,7 +72,7 @@ async def test_replacing_database_cancels_backup(
 ) -> None:
     monkeypatch.setattr(backup_service, "PROGRESS_SECONDS", 0.01)
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
-    stream = Backups(solo.database).stream(stale=True)
+    stream = Backups(solo.database).stream(Origin(), stale=True)
     assert (await anext(stream)).copied_percent < 100
     closing = asyncio.to_thread(solo.replica_loop.installer.jobs.close)
     with pytest.raises(BackupError, match="replaced"):
@@ -87,14 +88,14 @@ async def _drain(stream: Any) -> None:
 
 async def test_limits_concurrent_backups(solo: SingleNode) -> None:
     backups = Backups(solo.database)
-    streams = [backups.stream(stale=True) for _ in range(backup_service.MAX_BACKUPS)]
+    streams = [backups.stream(Origin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)]
     for stream in streams:
         await anext(stream)
     with pytest.raises(BackupError, match="too many backups"):
-        await anext(backups.stream(stale=True))
+        await anext(backups.stream(Origin(), stale=True))
     for stream in streams:
         await stream.aclose()
-    assert await anext(backups.stream(stale=True))
+    assert await anext(backups.stream(Origin(), stale=True))
 
 
 async def test_cancels_backups_that_are_not_read(
@@ -102,11 +103,11 @@ async def test_cancels_backups_that_are_not_read(
 ) -> None:
     monkeypatch.setattr(backup_service, "STALL_SECONDS", 0.01)
     backups = Backups(solo.database)
-    streams = [backups.stream(stale=True) for _ in range(backup_service.MAX_BACKUPS)]
+    streams = [backups.stream(Origin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)]
     for stream in streams:
         await anext(stream)
     await asyncio.sleep(0.02)  # Timers fire in the order of their deadlines.
-    await _drain(backups.stream(stale=True))
+    await _drain(backups.stream(Origin(), stale=True))
     for stream in streams:
         with pytest.raises(BackupError, match="read nothing"):
             await anext(stream)

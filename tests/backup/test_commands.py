@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql_common.file_header import database_bytes
 from tests.support.admin_cluster import AdminCluster, query_file
 from tests.support.nodes import shell_command
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS
@@ -115,8 +116,10 @@ def test_backup_is_plain_sqlite_file_without_system_tables(
     assert query_file(backup, "PRAGMA integrity_check") == [("ok",)]
     assert query_file(backup, "SELECT name FROM sqlite_schema WHERE name LIKE '%raftsql%'") == []
     assert query_file(backup, "SELECT count(*) FROM item") == [(500,)]
-    assert streamed == backup.read_bytes()
-    assert gzip.decompress(compressed.read_bytes()) == backup.read_bytes()
+    content = backup.read_bytes()
+    pages = slice(database_bytes(content))  # The times in the labels may differ.
+    for other in (streamed, gzip.decompress(compressed.read_bytes())):
+        assert (other[pages], len(other)) == (content[pages], len(content))
     with closing(sqlite3.connect(tmp_path / "read.db")) as read:
         read.executescript(text.read_text())
         assert read.execute("SELECT v FROM odd").fetchall() == query_file(

@@ -30,7 +30,7 @@ def database() -> Mock:
 
 
 def preferring_node_2(database: Mock) -> Reconciler:
-    state = HostState(Plan({1: True, 2: True}, {}), {}, preferred_host=2, requires_login=False)
+    state = HostState("", Plan({1: True, 2: True}, {}), {}, preferred_host=2, requires_login=False)
     return Reconciler(database, Mock(state=state, read_plan=AsyncMock(return_value=None)), 300)
 
 

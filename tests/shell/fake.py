@@ -177,7 +177,7 @@ class Admin(AdminServicer):
         yield admin_pb2.RestoreProgress(stage="validating")
         if self._server.dies_restoring:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
-        if data != b"a copy":
+        if data != b"a copy" and not data.startswith(b"SQLite"):
             yield admin_pb2.RestoreProgress(problems=["not a database", "the file is truncated"])
             return
         self._server.restored = True

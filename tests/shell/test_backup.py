@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftsql_common.backup_label import Origin, add_label
 from raftsql_common.frames import MAX_TRANSACTION_BYTES
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_shell import backup
@@ -45,38 +46,16 @@ def test_backup_and_restore_round_trip(
     assert server.restored
 
 
-@pytest.mark.parametrize(
-    ("name", "content", "is_refused"),
-    [
-        ("manifest.json", '{"cluster": "c", "databases": [%s]}', True),
-        ("manifest.json", '{"cluster": "c", "databa', True),
-        ("manifest.json.age", "age-encryption.org/v1", True),
-        ("manifest.json", '{"name": "a web application"}', False),
-    ],
-)
+@pytest.mark.parametrize("database", ["main", "orders"])
 def test_restore_rejects_file_of_another_database(
-    server: ShellServer,
-    shell: CapturingShell,
-    tmp_path: Path,
-    name: str,
-    content: str,
-    is_refused: bool,
+    server: ShellServer, shell: CapturingShell, tmp_path: Path, database: str
 ) -> None:
-    (tmp_path / "orders.db").write_bytes(b"a copy")
-    entry = '{"name": "orders", "file": "orders.db", "time": "noon"}'
-    (tmp_path / name).write_text(content.replace("%s", entry))
-    output = shell.type(f".restore {tmp_path}/orders.db --yes")
-    assert ("database orders, not of main" in output) is is_refused
-    assert bool(server.restored) is not is_refused
-
-
-def test_restore_goes_by_file_name_if_manifest_is_unreadable(
-    server: ShellServer, shell: CapturingShell, tmp_path: Path
-) -> None:
-    (tmp_path / "orders.db").write_bytes(b"a copy")
-    (tmp_path / "manifest.json").symlink_to("manifest.json")  # Even root can't read this.
-    assert "database orders, not of main" in shell.type(f".restore {tmp_path}/orders.db --yes")
-    assert not server.restored
+    with closing(sqlite3.connect(tmp_path / "copy.db")) as connection:
+        connection.execute("CREATE TABLE t(a)")
+    add_label(tmp_path / "copy.db", Origin("c", database, "noon"))
+    output = shell.type(f".restore {tmp_path}/copy.db --yes")
+    assert ("database orders, not of main" in output) is (database == "orders")
+    assert bool(server.restored) is (database == "main")
 
 
 def test_schema_shows_no_control_characters(shell: CapturingShell) -> None:

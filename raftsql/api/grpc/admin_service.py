@@ -36,6 +36,7 @@ from raftsql.session.activity import ActivityMonitor, State
 from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
 from raftsql.sql.classify import Mode
+from raftsql_common.backup_label import Origin
 from raftsql_proto import admin_pb2
 
 MAX_CHANGE_SECONDS = 10.0
@@ -99,6 +100,7 @@ class AdminService(LeaderService):
         self._file_transfer: FileTransfer | None = None
         self.backups: Backups | None = None
         """The component that creates backups, or None until the node has joined a cluster."""
+        self._origin = Origin()
         self._restores: Restores | None = None
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None
@@ -106,12 +108,15 @@ class AdminService(LeaderService):
         self.changing_member: MemberGuard = lambda change, force: nullcontext()
         """Given a change and the request's `force`, returns the context in which to make it."""
 
-    def attach(self, database: Database, file_transfer: FileTransfer, mode: Mode) -> None:
+    def attach(
+        self, database: Database, file_transfer: FileTransfer, mode: Mode, origin: Origin
+    ) -> None:
         """Enable all methods. Call this once the node has joined a cluster."""
         self._database = database
         self._file_transfer = file_transfer
         self._dialer = file_transfer.dialer
         self._address = self._describe().address
+        self._origin = origin
         self.backups = Backups(database)
         self._restores = Restores(database, file_transfer, mode)
 
@@ -315,7 +320,7 @@ class AdminService(LeaderService):
     ) -> AsyncIterator[admin_pb2.BackupPart]:
         if self.is_for_other_member(request):
             return self._relay_backup(request, context)
-        return self.attached(self.backups).stream(stale=request.stale)
+        return self.attached(self.backups).stream(self._origin, stale=request.stale)
 
     async def _relay_backup(
         self, request: admin_pb2.BackupRequest, context: Context

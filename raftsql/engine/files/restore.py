@@ -22,7 +22,7 @@ import apsw
 from raftsql.engine.changes import begin_history
 from raftsql.engine.errors import StateMachineStopped, code_of, is_unexpected
 from raftsql.engine.files import snapshot
-from raftsql.engine.files.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
+from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.functions.registry import add_functions
 from raftsql.engine.queries.reader import PROGRESS_STEPS
 from raftsql.engine.sqlite import system_tables
@@ -45,6 +45,8 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import Mode, StatementKind
+from raftsql_common.backup_label import remove_label
+from raftsql_common.file_header import FILE_HEADER_BYTES, SQLITE_FILE, database_bytes, page_size
 from raftsql_common.sqlite_config import LIMITS
 from raftsql_common.tokens import ascii_upper, quoted
 
@@ -155,17 +157,13 @@ def header_problem(header: bytes, size: int | None = None) -> str:
     """Check a file's header, and its size if known. Return the problem, or "" if there is none."""
     if len(header) < FILE_HEADER_BYTES or not header.startswith(SQLITE_FILE):
         return "not an SQLite database"
-    page = snapshot.page_size(header)
+    page = page_size(header)
     if page < 512 or page & (page - 1):
         return f"invalid page size in the header: {page} bytes"
     if size is not None and size % page:
         return "the file is truncated: it ends in the middle of a page"
-    pages = int.from_bytes(header[28:32], "big")
-    # Old versions of SQLite do not update the page count. It is valid only if the change counter
-    # (offset 24) equals the version-valid-for number (offset 92).
-    has_page_count = pages and header[24:28] == header[92:96]
-    if size is not None and has_page_count and size < pages * page:
-        return f"the file is truncated: it has {size // page} of {pages} pages"
+    if size is not None and size < (expected := database_bytes(header) or 0):
+        return f"the file is truncated: it has {size // page} of {expected // page} pages"
     return ""
 
 
@@ -391,6 +389,7 @@ def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
     """
     try:
         snapshot.detach_wal(path)
+        remove_label(path)
         with (
             closing(open_connection(live, ConnectionKind.SERVICE)) as source,
             closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE, vfs or None)) as target,

@@ -22,6 +22,7 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
 from raftsql.raft.messages import SnapshotMeta
 from raftsql_common import platform
+from raftsql_common.file_header import FILE_HEADER_BYTES, SQLITE_FILE, page_size
 
 LOCK_BYTE: Final = 1 << 30
 """The offset of SQLite's lock bytes. SQLite never stores data in the page at this offset."""
@@ -96,25 +97,11 @@ def meta_of(connection: apsw.Connection) -> SnapshotMeta:
     return SnapshotMeta(last, system_tables.get_fact(connection, system_tables.MEMBERSHIP) or b"")
 
 
-SQLITE_FILE: Final = b"SQLite format 3\0"
-"""The first bytes of a database file."""
-
-_PAGE_SIZE_AT: Final = slice(16, 18)
-
 _FILE_FORMAT_AT: Final = slice(18, 20)
 
 _RESERVED_AT: Final = 20
 
 _ROLLBACK_FORMAT: Final = b"\x01\x01"
-
-FILE_HEADER_BYTES: Final = 100
-"""The size of SQLite's database file header."""
-
-
-def page_size(header: bytes) -> int:
-    """Return the page size, read from the beginning of a database file."""
-    size = int.from_bytes(header[_PAGE_SIZE_AT], "big")
-    return 65_536 if size == 1 else size
 
 
 def has_snapshot_format(header: bytes) -> bool:

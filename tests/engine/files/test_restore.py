@@ -23,6 +23,7 @@ from raftsql.sql.commands import (
     encode,
     encode_command,
 )
+from raftsql_common.backup_label import Origin, add_label
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 from tests.engine.power_loss import PowerFile, PowerVFS
 from tests.support.engine import logged_write
@@ -403,9 +404,11 @@ def content(path: Path) -> list[object]:
 def test_backup_can_be_restored(tmp_path: Path) -> None:
     live = live_database(tmp_path)
     take_backup(live, tmp_path / "backup", Disk())
+    add_label(tmp_path / "backup", Origin("the old cluster"))
     assert restore.inspect(tmp_path / "backup") == []
     restore.prepare(tmp_path / "backup", live, RESTORE)
     install(tmp_path / "backup", live, Disk())
+    assert b"the old cluster" not in live.read_bytes()
     connection = open_connection(live, ConnectionKind.WRITER)
     assert connection.execute("SELECT a FROM replaced").fetchall() == [("kept",)]
     connection.close()

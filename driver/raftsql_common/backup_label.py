@@ -1,0 +1,56 @@
+"""The label that says where a backup came from, so that it doesn't replace another database.
+
+The label is one extra page after the database's last page. SQLite takes the size of a database from
+its header, and ignores the rest of the file. The label therefore survives renaming, compression and
+encryption, but no query can see it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+
+from raftsql_common.file_header import FILE_HEADER_BYTES, database_bytes, page_size
+
+_PREFIX: Final = b"raftsql backup\n"
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """Where and when a backup was taken. A field is empty if it is unknown."""
+
+    cluster: str = ""
+    database: str = ""
+    time: str = ""
+
+
+def add_label(path: Path, origin: Origin) -> None:
+    """Label a closed database file."""
+    remove_label(path)
+    with path.open("a+b") as file:
+        file.seek(0)
+        size = page_size(file.read(FILE_HEADER_BYTES))
+        file.write((_PREFIX + msgspec.json.encode(origin)).ljust(size))
+
+
+def read_label(file: IO[bytes]) -> Origin | None:
+    """Return the origin of a newly opened file, or None if it has no readable label."""
+    header = file.read(FILE_HEADER_BYTES)
+    if (size := database_bytes(header)) is None:
+        return None
+    file.seek(size)
+    page = file.read(page_size(header))
+    if page.startswith(_PREFIX):
+        with suppress(msgspec.DecodeError, UnicodeError):
+            return msgspec.json.decode(page.removeprefix(_PREFIX), type=Origin)
+    return None
+
+
+def remove_label(path: Path) -> None:
+    """Cut off whatever follows the last page of a closed database that has no journal or WAL."""
+    with path.open("r+b") as file:
+        size = database_bytes(file.read(FILE_HEADER_BYTES))
+        if size is not None and size < path.stat().st_size:
+            file.truncate(size)

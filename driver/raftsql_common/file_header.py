@@ -1,0 +1,26 @@
+"""Reads sizes from the header of a SQLite database file."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SQLITE_FILE: Final = b"SQLite format 3\0"
+"""The first bytes of a database file."""
+
+FILE_HEADER_BYTES: Final = 100
+"""The size of SQLite's database file header."""
+
+
+def page_size(header: bytes) -> int:
+    """Return the page size, read from the beginning of a database file."""
+    size = int.from_bytes(header[16:18], "big")
+    return 65_536 if size == 1 else size
+
+
+def database_bytes(header: bytes) -> int | None:
+    """Return the size of all pages, or None if the header doesn't record it."""
+    # Old versions of SQLite do not update the page count. It is valid only if the change counter
+    # (offset 24) equals the version-valid-for number (offset 92).
+    if not header.startswith(SQLITE_FILE) or header[24:28] != header[92:96]:
+        return None
+    return int.from_bytes(header[28:32], "big") * page_size(header) or None

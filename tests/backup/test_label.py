@@ -1,0 +1,47 @@
+"""The label at the end of a backup file."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+
+from raftsql_common.backup_label import Origin, add_label, read_label, remove_label
+
+ORIGIN = Origin("0123456789abcdef", "a" * 63, "2026-05-01 09:00:02.114 UTC")
+
+
+@pytest.fixture(params=[512, 4096, 65_536])
+def path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    with closing(sqlite3.connect(tmp_path / "backup.db")) as connection:
+        connection.executescript(f"PRAGMA page_size = {request.param}; CREATE TABLE t(a)")
+    return tmp_path / "backup.db"
+
+
+def test_label_can_be_replaced_and_removed(path: Path) -> None:
+    original = path.read_bytes()
+    assert read_label(BytesIO(original)) is None
+    add_label(path, Origin(database="other"))
+    add_label(path, ORIGIN)
+    assert read_label(BytesIO(path.read_bytes())) == ORIGIN
+    remove_label(path)
+    assert path.read_bytes() == original
+
+
+@pytest.mark.parametrize("journal_mode", ["DELETE", "WAL"])
+def test_sqlite_reads_and_extends_labeled_file(path: Path, journal_mode: str) -> None:
+    add_label(path, ORIGIN)
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        connection.execute(f"PRAGMA journal_mode = {journal_mode}")
+        connection.execute("INSERT INTO t VALUES (zeroblob(200000))")
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+    assert read_label(BytesIO(path.read_bytes())) is None
+
+
+def test_damaged_label_is_ignored(path: Path) -> None:
+    add_label(path, ORIGIN)
+    assert read_label(BytesIO(path.read_bytes().replace(b"UTC", b"\xff\xff\xff"))) is None
