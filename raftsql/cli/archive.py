@@ -181,11 +181,11 @@ def check_owner(location: str, database: str) -> None:
         return
     problem = f"{location} is the archive of the database {owner}, not of {database}"
     if owner != MAIN:
-        raise CommandError(f"{problem}; put {owner} in the URL, and omit --all")
+        raise CommandError(f"{problem}; put {owner} in the URL, and omit --all and --only")
     candidates = [each for each in archived_databases(location) if each.name == database]
     listing = "".join(f"\n  {location_of(location, each)}" for each in candidates)
     hint = f", or pass one of these to --from:{listing}" if listing else ""
-    raise CommandError(f"{problem}; restore every database with --all{hint}")
+    raise CommandError(f"{problem}; add --only {database}{hint}")
 
 
 def list_clusters(location: str) -> dict[str, _Files]:
@@ -216,9 +216,24 @@ def open_archive(location: str, cluster: str | None, options: argparse.Namespace
             f"{location} contains only files of another database (ID {min(by_cluster)}); replace"
             " them with a copy of the original files"
         )
+    raise _choice_error(location, by_cluster, cluster)
+
+
+def check_unambiguous(location: str, options: argparse.Namespace) -> None:
+    """Raise CommandError if a restore to `now` may mean the last state of a lost cluster.
+
+    A new cluster may write to the archive of the cluster that it replaces, whose files never
+    expire.
+    """
+    is_unspecified = isinstance(options.at, Now) and options.cluster is None
+    if is_unspecified and len(by_cluster := list_clusters(location)) > 1:
+        raise _choice_error(location, by_cluster, None)
+
+
+def _choice_error(location: str, by_cluster: dict[str, _Files], wanted: str | None) -> CommandError:
     listing = "".join(f"\n  {name}  {_time_range(by_cluster[name])}" for name in sorted(by_cluster))
-    contents = f"no files for cluster {cluster}" if cluster else "several clusters"
-    raise CommandError(f"{location} contains {contents}; choose one with --cluster:{listing}")
+    contents = f"no files for cluster {wanted}" if wanted else "several clusters"
+    return CommandError(f"{location} contains {contents}; choose one with --cluster:{listing}")
 
 
 def _authenticate(files: _Files, key_file: str | None, database: str) -> ArchiveKey:

@@ -36,6 +36,7 @@ from raftsql.cli import JSON, URL, YES, add_arguments, switch
 from raftsql.cli.archive import (
     archive_flags,
     check_owner,
+    check_unambiguous,
     choose_archive,
     choose_point,
     parse_time,
@@ -245,10 +246,13 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(
             "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
         )
-    if options.only and admin.database not in (MAIN, *options.only):
+    if not has_point and (options.source is not None or options.cluster is not None):
+        raise CommandError("--from and --cluster apply only to an archive; omit them, or use --at")
+    if (options.all or options.only) and admin.database not in (MAIN, *options.only):
         raise CommandError(
-            f"the URL names the database {admin.database}, but --only replaces"
-            f" {', '.join(options.only)}; remove the name from the URL"
+            f"the URL names the database {admin.database}, but the command would replace"
+            f" {', '.join(options.only) or 'every database'}; use --only {admin.database}, or"
+            " remove the name from the URL"
         )
     if options.all or options.only:
         return restore_all(admin.main, options)
@@ -280,6 +284,7 @@ def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:
     elif options.source_database:
         raise CommandError("--source-database requires a file or --from")
     opened, point = choose_point(admin, options)
+    check_unambiguous(opened.location, options)
     name = f"the archived state at {point}"
     _confirm(admin, f"entry {point.entry} in {opened.location}", opened.origin_at(point), options)
     with rebuilt_backup(opened.archive, point, Path(gettempdir())) as rebuilt:

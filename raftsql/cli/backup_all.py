@@ -5,7 +5,7 @@ temporary names, and the manifest is stored after the files that it lists. To ov
 the command stores the new one twice: under unused names, and then under the usual ones.
 
 A database that can't be copied doesn't stop the others. The manifest records it as missing. Such a
-backup never overwrites another one, and goes to a subdirectory instead.
+backup never overwrites a complete one, and goes to a subdirectory instead.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from raftsql.backup import encryption, files, manifest
 from raftsql.backup.archive import ENCRYPTED_EXTENSION, format_time
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
-from raftsql.cli.backup_files import download, size_and_time, write_backup
+from raftsql.cli.backup_files import download, local_path, size_and_time, write_backup
 from raftsql.storage.files import Files
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
@@ -72,6 +72,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
 
     with ExitStack() as stack:
         stack.enter_context(_locked(destination))
+        _check_cluster(options.file, cluster)
         scratch = _prepare(destination, replaced, force=options.force)
         saved, missing, written = [], {}, {}
         for name, file in names.items():
@@ -124,8 +125,21 @@ def _incomplete_location(location: str) -> str:
     return f"{location.rstrip('/')}/{INCOMPLETE_DIRECTORY}"
 
 
-def _has_backup(destination: files.Destination) -> bool:
-    return any(file.name in manifest.NAMES for file in destination.list_files())
+def _manifests_in(destination: files.Destination) -> list[str]:
+    return [file.name for file in destination.list_files() if file.name in manifest.NAMES]
+
+
+def _check_cluster(location: str, cluster: str) -> None:
+    """Keep the scheduled backup of a new, empty cluster from overwriting that of a lost one."""
+    name = manifest.NAMES[0]  # This command has no key for an encrypted manifest.
+    if name not in _manifests_in(files.destination(location)):
+        return
+    with local_path(f"{location.rstrip('/')}/{name}") as path, suppress(files.BackupFileError):
+        if (owner := manifest.decode_manifest(path.read_bytes(), name).cluster) != cluster:
+            raise CommandError(
+                f"{location} contains the backup of another cluster ({owner}), which may be its"
+                " last copy; choose another directory, or move that backup away"
+            )
 
 
 def _prepare(destination: files.Destination, names: list[str], *, force: bool) -> Path:
@@ -179,10 +193,13 @@ def _store(
     replaced: list[str],
     recipients: list[str],
 ) -> None:
-    """Store the databases' temporary files and the manifest, and delete the `replaced` files."""
+    """Store the databases' temporary files and the manifest.
+
+    The `replaced` files are deleted, except those of a database that this backup lacks.
+    """
     if isinstance(destination, files.Directory):
         Files().make_directory(destination.path)
-    if _has_backup(destination):
+    if _manifests_in(destination):
         mark = f".new-{secrets.token_hex(4)}."
         renamed = [replace(each, file=each.file.replace(".", mark, 1)) for each in backup.databases]
         for each in renamed:
@@ -191,7 +208,8 @@ def _store(
     for each in backup.databases:
         _put(destination, written[each.name], each.file)
     _put_manifest(destination, backup, recipients)
-    unused = {*replaced} - {*manifest.NAMES, *(each.file for each in backup.databases)}
+    saved = {each.name: each.file for each in backup.databases}
+    unused = {file for file in replaced if file.partition(".")[0] in saved} - {*saved.values()}
     _delete(destination, lambda match: match[0] in unused or bool(match[1]))
 
 
@@ -221,7 +239,7 @@ def _put_manifest(destination: files.Destination, backup: Manifest, recipients: 
                 out.write(content)
         destination.put(path, manifest.NAMES[bool(recipients)])
     other = manifest.NAMES[not recipients]
-    if any(file.name == other for file in destination.list_files()):
+    if other in _manifests_in(destination):
         destination.delete(other)
 
 
@@ -233,7 +251,7 @@ def _delete(destination: files.Destination, is_unused: Callable[[re.Match[str]],
 
 def _delete_incomplete(destination: files.Destination) -> None:
     """Delete the incomplete backup in a subdirectory, which a complete one has superseded."""
-    manifests = [file.name for file in destination.list_files() if file.name in manifest.NAMES]
+    manifests = _manifests_in(destination)
     if not manifests:
         return
     _delete(destination, lambda _: True)

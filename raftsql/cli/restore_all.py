@@ -44,9 +44,9 @@ _INCOMPLETE: Final = "the restore is INCOMPLETE; run the same command again"
 def restore_all(main: AdminClient, options: argparse.Namespace) -> int:
     """Restore the selected databases from a directory or an archive, and return the exit code."""
     if options.entry is not None:
-        raise CommandError("each database has its own log; use --at instead of --entry with --all")
+        raise CommandError("each database has its own log; use --at instead of --entry")
     if options.changed:
-        raise CommandError("--all restores only unchanged files; omit --changed")
+        raise CommandError("--all and --only restore only unchanged files; omit --changed")
     if options.source_database:
         raise CommandError("--all restores each database under its name; omit --source-database")
     started = time.monotonic()

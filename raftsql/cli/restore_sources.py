@@ -28,6 +28,7 @@ from raftsql.cli.archive import (
     Rebuilt,
     archived_databases,
     check_owner,
+    check_unambiguous,
     list_clusters,
     location_of,
     open_archive,
@@ -47,7 +48,6 @@ from raftsql_shell.output import CommandError, Progress, reason
 class Source(NamedTuple):
     """One database that is ready to be restored."""
 
-    name: str
     path: Path
     """A plain SQLite file."""
     users: list[SavedUser]
@@ -55,6 +55,10 @@ class Source(NamedTuple):
     """The file or the point in time that the data comes from, for display."""
     origin: Origin
     required_login: bool
+
+    @property
+    def name(self) -> str:
+        return self.origin.database
 
 
 def from_directory(stack: ExitStack, options: argparse.Namespace) -> list[Source]:
@@ -78,7 +82,9 @@ def from_directory(stack: ExitStack, options: argparse.Namespace) -> list[Source
 def _read_manifest(options: argparse.Namespace) -> Manifest:
     directory, destination = options.file.rstrip("/"), files.destination(options.file)
     if isinstance(destination, files.Directory) and not destination.path.is_dir():
-        raise CommandError(f"no such directory: {directory}; to restore one file, omit --all")
+        raise CommandError(
+            f"no such directory: {directory}; to restore one file, omit --all and --only"
+        )
     names = [file.name for file in destination.list_files()]
     name = next((name for name in manifest.NAMES if name in names), None)
     if name is None and list_clusters(directory):
@@ -120,7 +126,7 @@ def _unpack(
     origin = Origin(backup.cluster, database.name, database.time)
     # The admins of `main` close every database, including one without users of its own.
     required_login = MAIN in backup.missing or any(each.users for each in backup.databases)
-    return Source(database.name, path, database.users, location, origin, required_login)
+    return Source(path, database.users, location, origin, required_login)
 
 
 def from_archive(stack: ExitStack, main: AdminClient, options: argparse.Namespace) -> list[Source]:
@@ -149,19 +155,15 @@ def from_archive(stack: ExitStack, main: AdminClient, options: argparse.Namespac
 
 
 def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
-    """Open the archive of `main`.
-
-    A new cluster may write to the archive of the cluster that it replaces, whose files never
-    expire. If an archive has several clusters, the operator must choose.
-    """
+    """Open the archive of `main`."""
     leader, location, cluster = main.leader(), options.source, options.cluster
     own, is_now = leader["cluster"], isinstance(options.at, Now)
     if location is None:
         if not leader.get("archive"):
             raise CommandError("the cluster has no archive; specify an archive with --from")
         location = leader["archive"]["destination"]
-        if cluster is None and not (is_now and len(list_clusters(location)) > 1):
-            cluster = own
+        check_unambiguous(location, options)
+        cluster = cluster or own
     elif cluster is None and len(clusters := list_clusters(location)) == 1:
         (cluster,) = clusters
     check_owner(location, MAIN)
@@ -187,7 +189,7 @@ def _rebuild(
     required_login = rebuilt.access.is_enabled or _had_users_later(opened, point)
     label, origin = f"the archived state at {point}", opened.origin_at(point)
     origin = msgspec.structs.replace(origin, cluster=cluster)
-    return Source(origin.database, rebuilt.path, users, label, origin, required_login), rebuilt
+    return Source(rebuilt.path, users, label, origin, required_login), rebuilt
 
 
 def _had_users_later(opened: OpenArchive, point: PointInTime) -> bool:
@@ -251,6 +253,8 @@ def _inspect(path: Path) -> None:
 def _reading(name: str, options: argparse.Namespace) -> Iterator[None]:
     """Name the database in any error."""
     problem = f"cannot restore {name}, so nothing was changed"
+    if not _is_selected(name, options):
+        problem = f"cannot read the list of databases from {name}, so nothing was changed"
     can_exclude = name != MAIN and not options.only
     hint = f"\nTo restore the other databases, add --exclude {name}" if can_exclude else ""
     try:

@@ -253,6 +253,8 @@ def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
         wait_until_archived(lambda: nodes.status(1))
         *source, yes = from_archive(archive, old.directory)
         assert "choose one with --cluster" in nodes.run("restore", "--all", *source, yes).err
+        own = nodes.run("restore", "--at", "now", "--archive-key-file", key, yes)
+        assert "choose one with --cluster" in own.err
         unconfirmed = nodes.run("restore", "--all", *source, "--cluster", lost).err
         assert f"cluster {lost}, database main" in unconfirmed
         query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
@@ -343,6 +345,17 @@ def test_second_backup_is_refused_while_the_first_stores_its_files(
     assert main(command) == 0
 
 
+def test_backup_does_not_overwrite_that_of_another_cluster(
+    old: Old, untouched: AdminCluster, tmp_path: Path
+) -> None:
+    target = shutil.copytree(old.directory / "plain", tmp_path / "b")
+    result = untouched.run("backup", "--all", target, "--force")
+    assert (result.code, "another cluster" in result.err) == (1, True)
+    assert contents_of(target) == contents_of(old.directory / "plain")
+    (target / "manifest.json").write_text("damaged")
+    assert untouched.run("backup", "--all", target, "--force").code == 0
+
+
 def test_encrypted_backup_replaces_plain_files(old: Old, tmp_path: Path) -> None:
     target, key = shutil.copytree(old.directory / "plain", tmp_path / "b"), Identity.generate()
     options = "--force", "--encrypt-to", str(key.to_public())
@@ -355,10 +368,10 @@ def test_full_disk_keeps_the_earlier_backup(
     old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     target, download = shutil.copytree(old.directory / "plain", tmp_path / "b"), backup_all.download
-    before = contents_of(target)
+    before, failing = contents_of(target), "orders"
 
     def fill_disk(admin: AdminClient, *arguments: Any) -> Any:
-        if admin.database == "orders":
+        if admin.database == failing:
             raise OSError(errno.ENOSPC, "No space left on device")
         return download(admin, *arguments)
 
@@ -367,6 +380,9 @@ def test_full_disk_keeps_the_earlier_backup(
     assert "not enough disk space" in capsys.readouterr().err
     assert contents_of(target) == before
     assert list(manifest_in(target / "incomplete").missing) == ["orders"]
+    failing = "billing"
+    assert main(["backup", "--all", str(target), "--force", "--url", url_of(old.nodes)]) == 1
+    assert (target / "incomplete/billing.db").exists()
     monkeypatch.undo()
     assert main(["backup", "--all", str(target), "--force", "--url", url_of(old.nodes)]) == 0
     assert {path.name for path in target.iterdir()} == set(before)
@@ -451,6 +467,8 @@ def test_rejects_wrong_keys_and_options(old: Old, untouched: AdminCluster, tmp_p
     cases: list[tuple[list[Any], str]] = [
         ([plain], "the data and the users of main, billing, orders; pass --yes"),
         ([plain / "main.db", "--yes"], "omit --all"),
+        ([plain, "--yes", "--cluster", "0123456789abcdef"], "only to an archive"),
+        ([plain, "--yes", "--from", saved], "only to an archive"),
         ([plain, "--yes", "--exclude", "oders"], "no such database"),
         ([plain, "--yes", "--only", "oders"], "the backup has only"),
         (from_archive(saved, old.directory, "2020-01-01"), "the archive begins with"),
@@ -466,6 +484,13 @@ def test_rejects_wrong_keys_and_options(old: Old, untouched: AdminCluster, tmp_p
         result = untouched.run("restore", "--all", *arguments)
         assert result.code == 1
         assert message in result.err
+
+
+@pytest.mark.parametrize("options", [["--all"], ["--only", "billing"]])
+def test_rejects_selection_that_contradicts_the_url(old: Old, options: list[str]) -> None:
+    url = url_of(old.nodes, database="orders")
+    result = old.nodes.run("restore", old.directory / "plain", *options, "--yes", url=url)
+    assert (result.code, "the URL names the database orders" in result.err) == (1, True)
 
 
 def test_does_not_open_data_that_required_login(old: Old, untouched: AdminCluster) -> None:
@@ -502,7 +527,7 @@ def test_rejects_archive_of_another_database(old: Old, tmp_path: Path) -> None:
     shutil.rmtree(orders)
     shutil.copytree(billing, orders)
     assert "files of another database" in error(orders)
-    assert "files of another database" in error(archive, "--all")
+    assert "files of another database" in error(archive, "--all", database="main")
     renamed = billing.rename(billing.with_name(billing.name.replace("billing", "orders")))
     assert "did not sign" in error(renamed)
     assert "did not sign" in error(renamed.rename(tmp_path / "moved"), database="main")
