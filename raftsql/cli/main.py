@@ -23,7 +23,7 @@ INTERRUPTED: Final = 130
 COMMANDS = {
     "serve": "Run a node",
     "up": "Run a local cluster for development",
-    "run": "Run a Python program with its SQLite files redirected to a cluster",
+    "run": "Redirect a Python program's SQLite files to a cluster (experimental)",
     "status": "Show the health of the cluster and list its members",
     "statements": "Show which statements take the most time",
     "members": "List the members of the cluster",
@@ -40,7 +40,7 @@ COMMANDS = {
     "branch": "Restore a point in time into a new single-node cluster",
     "verify": "Check that all nodes have identical data",
     "repair": "Show nodes that are stuck, and choose whose data to keep",
-    "watch": "Stream committed changes as JSON, one line per transaction",
+    "watch": "Stream committed changes as JSON lines (experimental)",
     "database": "Create, list, clone and drop databases",
     "user": "Manage users and permissions",
     "cert": "Create and renew TLS certificates",

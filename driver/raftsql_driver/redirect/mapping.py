@@ -23,7 +23,7 @@ _SQLITE_HEADER: Final = b"SQLite format 3\0"
 
 
 def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
-    """Make `sqlite3.connect()` open a cluster instead of certain files.
+    """Make `sqlite3.connect()` open a cluster instead of certain files. This is experimental.
 
     Other files and `:memory:` still use SQLite. The redirects also apply to libraries that call
     `sqlite3.connect()`, such as aiosqlite. They last until the process exits, and a later call adds
