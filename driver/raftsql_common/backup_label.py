@@ -43,7 +43,7 @@ def read_label(file: IO[bytes]) -> Origin | None:
     file.seek(size)
     page = file.read(page_size(header))
     if page.startswith(_PREFIX):
-        with suppress(msgspec.DecodeError, UnicodeError):
+        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
             return msgspec.json.decode(page.removeprefix(_PREFIX), type=Origin)
     return None
 

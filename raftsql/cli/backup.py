@@ -23,7 +23,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.api.status import printable_line
-from raftsql.backup import encryption, files, manifest
+from raftsql.backup import encryption, files
 from raftsql.backup.archive import (
     END_OF_TIME_MS,
     ArchiveError,
@@ -77,7 +77,12 @@ from raftsql_shell.backup import (
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.origins import check_origin, describe_restore, unlabeled_origin
+from raftsql_shell.origins import (
+    check_origin,
+    describe_restore,
+    is_in_backup_directory,
+    unlabeled_origin,
+)
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences, only_main
 
@@ -271,7 +276,7 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         with files.open_decompressed(path) as (file, _):
             origin = read_label(file) or unlabeled_origin(options.file)
         check_origin(options.file, origin, options.source_database or admin.database)
-        if origin.database and any(stored.with_name(name).exists() for name in manifest.NAMES):
+        if origin.database and is_in_backup_directory(stored):
             note(f"this file has no users; restore its directory with --only {origin.database}"
                  " to restore them too")  # fmt: skip
         _confirm(admin, options.file, origin, options)

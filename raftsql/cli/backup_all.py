@@ -73,6 +73,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     with ExitStack() as stack:
         stack.enter_context(_locked(destination))
         _check_cluster(options.file, cluster)
+        _check_cluster(_incomplete_location(options.file), cluster)
         scratch = _prepare(destination, replaced, force=options.force)
         saved, missing, written = [], {}, {}
         for name, file in names.items():

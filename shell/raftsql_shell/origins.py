@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,12 +17,26 @@ if TYPE_CHECKING:
     from raftsql_shell.admin import AdminClient
 
 
+def is_in_backup_directory(path: Path) -> bool:
+    """Return whether a local file is beside the manifest of `raftsql backup --all`."""
+    with suppress(OSError):  # Other programs also have a file with this name.
+        return b'"databases"' in path.with_name("manifest.json").read_bytes()
+    return False
+
+
 def unlabeled_origin(file: str) -> Origin:
-    """Return what is known about a SQLite file without a label, given its path or URL."""
+    """Return what is known about a SQLite file without a label, given its path or URL.
+
+    A backup can lose its label when it is edited in its directory.
+    """
     if "://" in file:
         return Origin()
-    modified = datetime.fromtimestamp(Path(file).stat().st_mtime, UTC)
-    return Origin(time=f"{modified:%Y-%m-%d %H:%M:%S} UTC by the file's modification time")
+    path = Path(file)
+    modified = datetime.fromtimestamp(path.stat().st_mtime, UTC)
+    return Origin(
+        database=path.name.partition(".")[0] if is_in_backup_directory(path) else "",
+        time=f"{modified:%Y-%m-%d %H:%M:%S} UTC by the file's modification time",
+    )
 
 
 def describe_origin(origin: Origin) -> str:
@@ -42,6 +57,6 @@ def check_origin(file: str, origin: Origin, database: str) -> None:
         owner = format_value(origin.database, "")
         raise CommandError(
             f"{file} is a backup of the database {owner}, not of {database}; nothing was changed."
-            f" Put {owner} in the URL, or run `raftsql restore` with --source-database {owner} to"
-            " restore the file into another database"
+            f" To replace {database} with it, run `raftsql restore` with --source-database {owner}."
+            f" To replace {owner}, put that name in the URL"
         )

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import shutil
+import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -243,6 +244,17 @@ def test_single_backup_names_its_origin_whatever_its_file_name(
     assert origin in old.nodes.run("restore", file, url=url).err
 
 
+def test_edited_backup_is_recognized_in_its_directory(
+    old: Old, untouched: AdminCluster, tmp_path: Path
+) -> None:
+    file = shutil.copytree(old.directory / "plain", tmp_path / "b") / "orders.db"
+    with closing(sqlite3.connect(file)) as connection:
+        connection.execute("VACUUM")
+    assert "database orders, not of main" in untouched.run("restore", file, "--changed").err
+    file.with_name("manifest.json").write_text('{"name": "a web application"}')
+    assert "database unknown" in untouched.run("restore", file, "--changed").err
+
+
 def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
     old: Old, tmp_path: Path
 ) -> None:
@@ -345,11 +357,12 @@ def test_second_backup_is_refused_while_the_first_stores_its_files(
     assert main(command) == 0
 
 
+@pytest.mark.parametrize("place", ["b", "b/incomplete"])
 def test_backup_does_not_overwrite_that_of_another_cluster(
-    old: Old, untouched: AdminCluster, tmp_path: Path
+    old: Old, untouched: AdminCluster, tmp_path: Path, place: str
 ) -> None:
-    target = shutil.copytree(old.directory / "plain", tmp_path / "b")
-    result = untouched.run("backup", "--all", target, "--force")
+    target = shutil.copytree(old.directory / "plain", tmp_path / place)
+    result = untouched.run("backup", "--all", tmp_path / "b", "--force")
     assert (result.code, "another cluster" in result.err) == (1, True)
     assert contents_of(target) == contents_of(old.directory / "plain")
     (target / "manifest.json").write_text("damaged")

@@ -45,3 +45,5 @@ def test_sqlite_reads_and_extends_labeled_file(path: Path, journal_mode: str) ->
 def test_damaged_label_is_ignored(path: Path) -> None:
     add_label(path, ORIGIN)
     assert read_label(BytesIO(path.read_bytes().replace(b"UTC", b"\xff\xff\xff"))) is None
+    nested = path.read_bytes().replace(b'{"cluster"', b'{"x":' + b"[" * 60_000)
+    assert read_label(BytesIO(nested)) is None
