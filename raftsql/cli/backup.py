@@ -274,7 +274,7 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         _check_header(path, options.file)
         others = admin.other_databases()
         with files.open_decompressed(path) as (file, _):
-            origin = read_label(file) or unlabeled_origin(options.file)
+            origin = read_label(file) or unlabeled_origin(options.file, [MAIN, *others])
         check_origin(options.file, origin, options.source_database or admin.database)
         if origin.database and is_in_backup_directory(stored):
             note(f"this file has no users; restore its directory with --only {origin.database}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,25 +19,26 @@ if TYPE_CHECKING:
 
 
 def is_in_backup_directory(path: Path) -> bool:
-    """Return whether a local file is beside the manifest of `raftsql backup --all`."""
-    with suppress(OSError):  # Other programs also have a file with this name.
-        return b'"databases"' in path.with_name("manifest.json").read_bytes()
+    """Return whether a manifest of `raftsql backup --all` beside a local file lists that file."""
+    with suppress(OSError):
+        return f'"{path.name}"'.encode() in path.with_name("manifest.json").read_bytes()
     return False
 
 
-def unlabeled_origin(file: str) -> Origin:
+def unlabeled_origin(file: str, databases: Container[str]) -> Origin:
     """Return what is known about a SQLite file without a label, given its path or URL.
 
-    A backup can lose its label when it is edited in its directory.
+    Editing a backup can remove its label. A file is therefore assumed to belong to the database
+    that it is named after, if that is one of `databases` or if a manifest lists the file.
     """
-    if "://" in file:
-        return Origin()
     path = Path(file)
+    name = path.name.partition(".")[0]
+    database = name if name in databases or is_in_backup_directory(path) else ""
+    if "://" in file:
+        return Origin(database=database)
     modified = datetime.fromtimestamp(path.stat().st_mtime, UTC)
-    return Origin(
-        database=path.name.partition(".")[0] if is_in_backup_directory(path) else "",
-        time=f"{modified:%Y-%m-%d %H:%M:%S} UTC by the file's modification time",
-    )
+    time = f"{modified:%Y-%m-%d %H:%M:%S} UTC by the file's modification time"
+    return Origin(database=database, time=time)
 
 
 def describe_origin(origin: Origin) -> str:

@@ -255,6 +255,17 @@ def test_edited_backup_is_recognized_in_its_directory(
     assert "database unknown" in untouched.run("restore", file, "--changed").err
 
 
+@pytest.mark.parametrize(("name", "database"), [("orders", "main"), ("main", "orders")])
+def test_unlabeled_file_that_is_named_after_another_database_is_refused(
+    old: Old, tmp_path: Path, name: str, database: str
+) -> None:
+    with closing(sqlite3.connect(tmp_path / f"{name}.db")) as connection:
+        connection.execute("CREATE TABLE t(a)")
+    url = url_of(old.nodes, database=database)
+    result = old.nodes.run("restore", tmp_path / f"{name}.db", url=url)
+    assert f"database {name}, not of {database}" in result.err
+
+
 def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
     old: Old, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from raftsql_common.file_header import SQLITE_FILE
 from raftsql_driver import conninfo
 from raftsql_driver.errors import InvalidType, InvalidValue, ProgrammingError, describe_type
 from raftsql_driver.redirect import hook
@@ -18,8 +19,6 @@ from raftsql_driver.redirect import hook
 PathT = TypeVar("PathT", bound=str | os.PathLike[str])
 
 _STARTUP_DIRECTORY: Final = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
-
-_SQLITE_HEADER: Final = b"SQLite format 3\0"
 
 
 def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
@@ -92,7 +91,7 @@ def _absolute_path(name: object) -> str:
 
 def _is_sqlite_file(path: str) -> bool:
     """Return whether a path contains a SQLite database."""
-    return hook.starts_with(path, _SQLITE_HEADER)
+    return hook.starts_with(path, SQLITE_FILE)
 
 
 def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:

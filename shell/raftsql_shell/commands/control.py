@@ -366,7 +366,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     _require_no_transaction(shell)
     others = admin.other_databases()
     with path.open("rb") as source:
-        origin = read_label(source) or origins.unlabeled_origin(str(path))
+        origin = read_label(source) or origins.unlabeled_origin(str(path), [routing.MAIN, *others])
     origins.check_origin(str(path), origin, admin.database)
     target = f"the whole database {admin.database}"
     shell.note("\n".join(origins.describe_restore(str(path), origin, admin)))
