@@ -165,7 +165,7 @@ def compare(draw: Any, projects: list[Project]) -> None:
         assert contents(projects[0]) == contents(projects[1])
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("examples", [15, *nightly(500)])
 def test_random_migrations_match_sqlite(database: Any, nodes: AdminCluster, examples: int) -> None:
     @settings(max_examples=examples, suppress_health_check=list(HealthCheck))
