@@ -92,7 +92,10 @@ class Histories(RuleBasedStateMachine):
     @rule(node=NODES)
     def campaign(self, node: int) -> None:
         member = self.replica(node)
-        if member and member.running.promotable and member.status.role is RoleName.FOLLOWER:
+        if not member or member.status.role is not RoleName.FOLLOWER:
+            return
+        # A follower doesn't campaign while it is saving its term or its vote.
+        if member.running.promotable and member.running.state_is_durable():
             self.cluster.campaign(node)
 
     @rule(node=NODES, dead=NODES)
