@@ -197,7 +197,9 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    return partial(sqlite3.connect, tmp_path_factory.mktemp("plain") / "app.db")
+    # If a write's table was dropped, sqlite3 begins a transaction only if it has cached the write.
+    path = tmp_path_factory.mktemp("plain") / "app.db"
+    return partial(sqlite3.connect, path, cached_statements=0)
 
 
 def compare(ours: Any, theirs: Any, mode: dict[str, Any], calls: Iterable[Call]) -> None:
@@ -213,6 +215,14 @@ def test_redirected_connection_behaves_like_sqlite3(
     url: str, plain: Any, mode: dict[str, Any], calls: list[Call]
 ) -> None:
     compare(partial(redirected.connect, redirected.Target(url), "app.db"), plain, mode, calls)
+
+
+def test_write_to_dropped_table_begins_no_transaction(url: str, plain: Any) -> None:
+    insert = "INSERT INTO extra VALUES (?)"
+    calls = [Call("execute", "CREATE TABLE extra(a)"), Call("with", insert, (0,))]
+    calls += [Call("execute", "DROP TABLE extra"), Call("execute", insert, (0,))]
+    compare(partial(raftsql.connect, url), plain, {}, calls)
+    compare(partial(redirected.connect, redirected.Target(url), "app.db"), plain, {}, calls)
 
 
 @pytest.mark.parametrize("mode", LEGACY_MODES, ids=str)
