@@ -60,7 +60,7 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.database import CLOCK_TOLERANCE_MS
 from raftsql.sql.commands import CommandKind, texts_of, user_of
 from raftsql.storage.segment import KINDS
-from raftsql.util.clock import keep_utc
+from raftsql.util.clock import format_time, keep_utc
 from raftsql.util.threads import call_with_stack
 from raftsql_common.file_header import FILE_HEADER_BYTES
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
@@ -207,11 +207,6 @@ class PointInTime(NamedTuple):
 
 
 # File names and contents.
-
-
-def format_time(clock_ms: int) -> str:
-    at = datetime.fromtimestamp(clock_ms // 1000, UTC)
-    return f"{at:%Y-%m-%d %H:%M:%S}.{clock_ms % 1000:03d} UTC"
 
 
 def _stamp(clock_ms: int) -> str:

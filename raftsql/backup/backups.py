@@ -23,7 +23,6 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from raftsql.auth.authenticator import CallRejected
-from raftsql.backup.archive import format_time
 from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.backup import remove_internals
@@ -41,6 +40,7 @@ from raftsql.replica.database import (
     shrink,
 )
 from raftsql.sql.commands import THROTTLED, CommandKind
+from raftsql.util.clock import format_time
 from raftsql.util.threads import JobThread
 from raftsql_common.backup_label import Origin, add_label
 from raftsql_proto import admin_pb2

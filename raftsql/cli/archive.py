@@ -25,7 +25,6 @@ from raftsql.backup.archive import (
     PointInTime,
     Segment,
     archive_files,
-    format_time,
 )
 from raftsql.backup.signing import ArchiveKey
 from raftsql.cli.backup_files import identity_flag
@@ -34,6 +33,7 @@ from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import Access
+from raftsql.util.clock import format_time
 from raftsql_common.backup_label import Origin
 from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_shell.admin import AdminClient

@@ -28,7 +28,6 @@ from raftsql.backup.archive import (
     END_OF_TIME_MS,
     ArchiveError,
     LoggedWrite,
-    format_time,
     newest_writes,
 )
 from raftsql.backup.signing import ArchiveKeyError
@@ -64,6 +63,7 @@ from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
+from raftsql.util.clock import format_time
 from raftsql_common.backup_label import Origin, read_label
 from raftsql_common.file_header import FILE_HEADER_BYTES
 from raftsql_common.routing import MAIN

@@ -28,10 +28,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftsql.backup import encryption, files, manifest
-from raftsql.backup.archive import ENCRYPTED_EXTENSION, format_time
+from raftsql.backup.archive import ENCRYPTED_EXTENSION
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.backup_files import download, local_path, size_and_time, write_backup
 from raftsql.storage.files import Files
+from raftsql.util.clock import format_time
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_target, check_unencrypted_name

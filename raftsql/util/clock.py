@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Final
 
 POLL_SECONDS: Final = 0.005
@@ -14,6 +15,12 @@ POLL_SECONDS: Final = 0.005
 def wall_ms() -> int:
     """Return the system time in milliseconds since the Unix epoch."""
     return time.time_ns() // 1_000_000
+
+
+def format_time(clock_ms: int) -> str:
+    """Format milliseconds since the Unix epoch as a date and time in UTC."""
+    at = datetime.fromtimestamp(clock_ms // 1000, UTC)
+    return f"{at:%Y-%m-%d %H:%M:%S}.{clock_ms % 1000:03d} UTC"
 
 
 def keep_utc() -> None:

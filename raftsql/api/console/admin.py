@@ -26,10 +26,11 @@ from raftsql.api.console.logins import Login
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.status import printable_line
 from raftsql.auth.authenticator import CallRejected
-from raftsql.backup.archive import ArchiveError, LoggedWrite, format_time, newest_writes
+from raftsql.backup.archive import ArchiveError, LoggedWrite, newest_writes
 from raftsql.backup.archiver import Archiver, run_in_daemon
 from raftsql.backup.encryption import IdentityRequired
 from raftsql.session.metrics import shortened
+from raftsql.util.clock import format_time
 from raftsql_proto import admin_pb2
 from raftsql_shell import statistics
 from raftsql_shell.messages import to_dict
