@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -401,12 +402,15 @@ class ClusterMonitor:
         latest = responses[0] if responses else connected
         if not latest.state and self.status is None:
             return
-        for text in changes(self.status, latest):
+        for text in changes(self.status, latest, partial(self._admin.status, timeout=1.0)):
             self._report(text)
         self.status = latest
 
 
-def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
+def changes(
+    before: NodeStatus | None, after: NodeStatus, status_of: Callable[[str], NodeStatus]
+) -> list[str]:
+    """Describe what has changed between two polls."""
     if before is None:
         return []
     old, new = before.state, after.state
@@ -416,9 +420,9 @@ def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
     if not old:
         messages.append(f"reconnected to {node} at {after.address}")
     elif after.address != before.address:
-        messages.append(
-            f"{before.address} is not responding; switched to {node} at {after.address}"
-        )
+        # After a failure, the driver may choose another node than the last poll did.
+        cause = "" if status_of(before.address).state else f"{before.address} is not responding; "
+        messages.append(f"{cause}switched to {node} at {after.address}")
     old_leader, leader = old.get("leader"), new.get("leader")
     if leader is None and old_leader is not None:
         messages.append("the cluster has no leader")

@@ -211,7 +211,12 @@ NO_RESPONSE = NodeStatus("a:1")
 def test_reports_each_cluster_change_once(
     before: NodeStatus | None, after: NodeStatus, expected: list[str]
 ) -> None:
-    assert changes(before, after) == expected
+    assert changes(before, after, lambda _: NO_RESPONSE) == expected
+
+
+def test_switch_from_a_healthy_node_reports_no_failure() -> None:
+    follower = NodeStatus("c:1", NODE_2.state | {"node_id": 3})
+    assert changes(follower, NODE_2, lambda _: follower) == ["switched to node 2 at b:1"]
 
 
 def test_ignores_missing_pager(monkeypatch: pytest.MonkeyPatch) -> None:
