@@ -31,8 +31,6 @@ class SavedUser(msgspec.Struct, frozen=True):
 class SavedDatabase(msgspec.Struct, frozen=True):
     name: str
     file: str
-    time: str
-    """When the copy began, by the clock of the machine that ran the command."""
     index: int
     """The last log entry that the file contains."""
     size_bytes: int

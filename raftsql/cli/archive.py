@@ -107,7 +107,7 @@ def archive_flags(parser: argparse.ArgumentParser) -> None:
         help="Directory or object store URL of the archive (default: the leader's archive_to)",
     )  # fmt: skip
     parser.add_argument(
-        "--cluster", metavar="ID", help="Cluster to use, if the archive contains more than one"
+        "--cluster", metavar="ID", help="Cluster that the data must come from, if that is ambiguous"
     )
     identity_flag(parser)
     authentication = parser.add_mutually_exclusive_group()
@@ -199,6 +199,11 @@ def list_clusters(location: str) -> dict[str, _Files]:
 def open_archive(location: str, cluster: str | None, options: argparse.Namespace) -> OpenArchive:
     """Open the archive at a location. `cluster` may be None if only one cluster has files there."""
     database, database_id = _owner_of(location)
+    if database_id and cluster not in (None, database_id):
+        raise CommandError(
+            f"the archive of {database} doesn't record its cluster; omit --cluster, and pass the"
+            f" right `databases/{database}-ID` to --from, or restore with --only {database}"
+        )
     by_cluster, cluster = list_clusters(location), database_id or cluster
     if cluster is None and len(by_cluster) == 1:
         (cluster,) = by_cluster

@@ -64,7 +64,7 @@ from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql.util.clock import format_time
-from raftsql_common.backup_label import Origin, read_label
+from raftsql_common.backup_label import Origin
 from raftsql_common.file_header import FILE_HEADER_BYTES
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unreachable
@@ -77,12 +77,7 @@ from raftsql_shell.backup import (
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.origins import (
-    check_origin,
-    describe_restore,
-    is_in_backup_directory,
-    unlabeled_origin,
-)
+from raftsql_shell.origins import checked_origin, describe_restore, is_in_backup_directory
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences, only_main
 
@@ -251,8 +246,8 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(
             "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
         )
-    if not has_point and (options.source is not None or options.cluster is not None):
-        raise CommandError("--from and --cluster apply only to an archive; omit them, or use --at")
+    if not has_point and options.source is not None:
+        raise CommandError("--from applies only to an archive; omit it, or use --at")
     if (options.all or options.only) and admin.database not in (MAIN, *options.only):
         raise CommandError(
             f"the URL names the database {admin.database}, but the command would replace"
@@ -274,8 +269,9 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         _check_header(path, options.file)
         others = admin.other_databases()
         with files.open_decompressed(path) as (file, _):
-            origin = read_label(file) or unlabeled_origin(options.file, [MAIN, *others])
-        check_origin(options.file, origin, options.source_database or admin.database)
+            origin = checked_origin(
+                file, options.file, admin, database=options.source_database, cluster=options.cluster
+            )
         if origin.database and is_in_backup_directory(stored):
             note(f"this file has no users; restore its directory with --only {origin.database}"
                  " to restore them too")  # fmt: skip

@@ -32,7 +32,6 @@ from raftsql.backup.archive import ENCRYPTED_EXTENSION
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.backup_files import download, local_path, size_and_time, write_backup
 from raftsql.storage.files import Files
-from raftsql.util.clock import format_time
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_target, check_unencrypted_name
@@ -164,7 +163,6 @@ def _save(
 ) -> SavedDatabase:
     """Write the backup of one database to `target`, and return its entry in the manifest."""
     problem = f"cannot back up {admin.database}"
-    began = format_time(time.time_ns() // 1_000_000)
     try:
         if options.compression or options.encrypt_to:
             # The target directory of an encrypted backup must never contain plaintext.
@@ -185,7 +183,7 @@ def _save(
         ) from error
     users = [SavedUser(**account) for account in accounts]
     index, size, digest = received.index, received.size_bytes, received.digest.hex()
-    return SavedDatabase(admin.database, file, began, index, size, digest, users)
+    return SavedDatabase(admin.database, file, index, size, digest, users)
 
 
 def _store(

@@ -33,7 +33,7 @@ from raftsql.replica.database import SPARE_BYTES
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unauthenticated
 from raftsql_shell.backup import restore
-from raftsql_shell.origins import describe_origin
+from raftsql_shell.origins import check_foreign_main, describe_origin
 from raftsql_shell.output import CommandError, pluralize
 
 TEMPORARY_ADMIN: Final = "raftsql-restore"
@@ -58,6 +58,8 @@ def restore_all(main: AdminClient, options: argparse.Namespace) -> int:
         sources.sort(key=lambda source: source.name != MAIN)
         password = _temporary_password(sources[0])
         main, existing = _log_in(main, password)
+        if options.file and len(sources) == 1 and options.cluster is None:
+            check_foreign_main(sources[0].origin, main)
         needs_admin = _needs_admin(main, sources)
         _check_capacity(main, sources, existing)
         _confirm(main, sources, options)

@@ -38,10 +38,11 @@ from raftsql.cli.archive import (
 from raftsql.cli.backup_files import decrypted, local_path, note
 from raftsql.engine.files import restore
 from raftsql.sql.access import Access
-from raftsql_common.backup_label import Origin
+from raftsql_common.backup_label import Origin, read_label
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_closed
+from raftsql_shell.origins import check_cluster
 from raftsql_shell.output import CommandError, Progress, reason
 
 
@@ -64,6 +65,7 @@ class Source(NamedTuple):
 def from_directory(stack: ExitStack, options: argparse.Namespace) -> list[Source]:
     """Return the databases of a backup directory. `stack` deletes the temporary files."""
     backup = _read_manifest(options)
+    check_cluster(options.file, Origin(backup.cluster), options.cluster)
     _check_selection(backup.names, options)
     if missing := [name for name in backup.missing if _is_selected(name, options)]:
         saved = ", ".join(database.name for database in backup.databases)
@@ -118,12 +120,14 @@ def _unpack(
     with path.open("rb") as file:
         while data := file.read(files.PART_BYTES):
             digest.update(data)
+        file.seek(0)
+        label = read_label(file) or Origin()
     if digest.hexdigest() != database.digest:
         raise CommandError(
             f"{location} does not match the manifest, so it is damaged or from another backup"
         )
     _inspect(path)
-    origin = Origin(backup.cluster, database.name, database.time)
+    origin = Origin(backup.cluster, database.name, label.time)
     # The admins of `main` close every database, including one without users of its own.
     required_login = MAIN in backup.missing or any(each.users for each in backup.databases)
     return Source(path, database.users, location, origin, required_login)

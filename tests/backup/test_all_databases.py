@@ -23,8 +23,10 @@ from raftsql.backup import files
 from raftsql.backup.manifest import Manifest, decode_manifest, encode_manifest
 from raftsql.cli import backup_all, restore_all
 from raftsql.cli.main import INTERRUPTED, main
+from raftsql_common.backup_label import read_label
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
+from raftsql_shell.origins import describe_origin
 from raftsql_shell.output import CommandError
 from tests.backup.tenants import (
     DATABASES,
@@ -255,7 +257,45 @@ def test_edited_backup_is_recognized_in_its_directory(
     assert "database unknown" in untouched.run("restore", file, "--changed").err
 
 
-@pytest.mark.parametrize(("name", "database"), [("orders", "main"), ("main", "orders")])
+def test_main_of_another_cluster_is_ambiguous_among_several_databases(
+    old: Old, untouched: AdminCluster, tmp_path: Path
+) -> None:
+    file, url = tmp_path / "main.db", url_of(old.nodes)
+    assert untouched.run("backup", "--all", tmp_path).code == 0
+    cluster = untouched.status(1)["cluster"]
+    cases: list[list[Any]] = [
+        [file],
+        [file, "--source-database", "main"],
+        [file, "--cluster", "0" * 16],
+        [tmp_path, "--all"],
+        [tmp_path, "--only", "main"],
+    ]
+    for arguments in cases:
+        result = old.nodes.run("restore", *arguments, "--yes", url=url)
+        assert (result.code, cluster in result.err) == (1, True)
+    assert query(url, "SELECT * FROM t") == [("main",)]
+    assert "pass --yes" in old.nodes.run("restore", file, "--cluster", cluster, url=url).err
+    assert "pass --yes" in old.nodes.run("restore", old.directory / "plain/main.db", url=url).err
+    assert "pass --yes" in untouched.run("restore", old.directory / "plain/main.db").err
+
+
+def test_cluster_option_is_not_ignored_for_the_archive_of_one_database(old: Old) -> None:
+    command = "restore", "--at", "now", "--archive-key-file", old.directory / "archive-key"
+    url = url_of(old.nodes, database="orders")
+    assert "pass --yes" in old.nodes.run(*command, url=url).err
+    assert "--only orders" in old.nodes.run(*command, "--cluster", "0" * 16, url=url).err
+
+
+def test_directory_shows_the_same_origin_as_its_file(old: Old, untouched: AdminCluster) -> None:
+    with (old.directory / "plain/orders.db").open("rb") as file:
+        origin = read_label(file)
+    assert origin is not None
+    assert describe_origin(origin) in untouched.run("restore", "--all", old.directory / "plain").err
+
+
+@pytest.mark.parametrize(
+    ("name", "database"), [("orders", "main"), ("main", "orders"), ("billing", "orders")]
+)
 def test_unlabeled_file_that_is_named_after_another_database_is_refused(
     old: Old, tmp_path: Path, name: str, database: str
 ) -> None:
@@ -491,7 +531,7 @@ def test_rejects_wrong_keys_and_options(old: Old, untouched: AdminCluster, tmp_p
     cases: list[tuple[list[Any], str]] = [
         ([plain], "the data and the users of main, billing, orders; pass --yes"),
         ([plain / "main.db", "--yes"], "omit --all"),
-        ([plain, "--yes", "--cluster", "0123456789abcdef"], "only to an archive"),
+        ([plain, "--yes", "--cluster", "0123456789abcdef"], "not 0123456789abcdef"),
         ([plain, "--yes", "--from", saved], "only to an archive"),
         ([plain, "--yes", "--exclude", "oders"], "no such database"),
         ([plain, "--yes", "--only", "oders"], "the backup has only"),

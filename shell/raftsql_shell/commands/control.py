@@ -359,15 +359,13 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     The restore is atomic across all nodes. The prompt asks for confirmation unless you pass --yes.
     In a script, --yes is required.
     """
-    from raftsql_common.backup_label import read_label
     from raftsql_shell import backup, origins
 
     path, admin = expand_path(file), shell.client.admin
     _require_no_transaction(shell)
     others = admin.other_databases()
     with path.open("rb") as source:
-        origin = read_label(source) or origins.unlabeled_origin(str(path), [routing.MAIN, *others])
-    origins.check_origin(str(path), origin, admin.database)
+        origin = origins.checked_origin(source, str(path), admin)
     target = f"the whole database {admin.database}"
     shell.note("\n".join(origins.describe_restore(str(path), origin, admin)))
     if not yes:
