@@ -123,8 +123,10 @@ class SelectPoller:
         return [(reader, POLLIN) for reader in readers] + [(writer, POLLOUT) for writer in writers]
 
 
-poll: Final[Callable[[], SelectPoller]] = getattr(select, "poll", SelectPoller)
-"""Create a polling object, like `select.poll`."""
+def poll() -> SelectPoller:
+    """Create a polling object, like `select.poll`, which gevent may replace at any time."""
+    create: Callable[[], SelectPoller] = getattr(select, "poll", SelectPoller)
+    return create()
 
 
 def enable_keepalive(sock: socket.socket, idle_s: int, interval_s: int, probes: int) -> None:

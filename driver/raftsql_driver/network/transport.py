@@ -9,6 +9,9 @@ Sending and receiving are short, non-blocking steps under a lock. KeyboardInterr
 arrives while a thread is waiting, which leaves the stream intact. If KeyboardInterrupt arrives
 during sending or receiving, part of a message may be lost, so the stream is closed. The other
 requests are then retried with their original sequence numbers.
+
+gevent replaces parts of `select`, `socket`, `threading` and `time`, perhaps after this module was
+imported. Look up their functions at each use, so that a waiting greenlet lets the others run.
 """
 
 from __future__ import annotations
@@ -17,7 +20,6 @@ import atexit
 import socket
 import threading
 import time
-from _thread import LockType, allocate_lock, get_ident
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -87,7 +89,7 @@ class ThreadTicket:
     """A minimal future that one thread waits on."""
 
     outcome: Any = None
-    wakeup: LockType | None = None
+    wakeup: threading.Lock | None = None
     """The lock on which the thread sleeps, or None if the thread hasn't slept yet."""
 
     def done(self) -> bool:
@@ -147,7 +149,7 @@ class Stream(BaseStream):
 
         If `ticket` is given, the request has already been queued.
         """
-        if self._exchanging == get_ident():
+        if self._exchanging == threading.get_ident():
             return self._request_reentrantly(frame)
         try:
             if ticket is None:  # Register it first: another thread may send the frame immediately.
@@ -176,7 +178,7 @@ class Stream(BaseStream):
 
     def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
         """Queue a request for the next message. Its response is delivered to the ticket."""
-        if self._exchanging == get_ident():
+        if self._exchanging == threading.get_ident():
             raise _reentrant_call_error()
         self._pending[frame.id] = ticket
         self._waiting.append(frame)
@@ -235,7 +237,7 @@ class Stream(BaseStream):
     def _sleep(self, ticket: ThreadTicket, seconds: float) -> None:
         """Sleep until the response arrives or this thread has to become the reader."""
         if ticket.wakeup is None:
-            wakeup = allocate_lock()
+            wakeup = threading.Lock()
             wakeup.acquire()
             ticket.wakeup = wakeup
         self._sleepers[ticket] = None
@@ -310,7 +312,7 @@ class Stream(BaseStream):
             with self._lock:
                 if self._exchanging:
                     return  # This is a reentrant call. The outer call will send the requests.
-                self._exchanging = get_ident()
+                self._exchanging = threading.get_ident()
                 try:
                     if reads and not self.closed:
                         self._receive()
@@ -471,7 +473,7 @@ class _Opening:
         self.outcome: Stream | Lost | None = None
         """The opened stream, or the reason for the failure. The value stays None if the opening
         thread's deadline expired. Another thread may then try to open the stream."""
-        self.thread = get_ident()
+        self.thread = threading.get_ident()
 
 
 class Cluster(BaseCluster):
