@@ -1,7 +1,7 @@
 """Measures how long faults and routine operations pause an application.
 
-`events` lists what happens to a cluster, `operators` does it to each system, and `application`
-records what the clients see meanwhile.
+`events` lists what happens to a cluster (a `site`), `operators` does it to each system, and
+`application` records what the clients see meanwhile.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from benchmarks.availability.events import Event, Site
+from benchmarks.availability.events import Event
 from benchmarks.availability.operators import OPERATORS
+from benchmarks.availability.site import Site
 from benchmarks.results import LOOPBACK, Cell
 from benchmarks.runner import Runner, recording_failure
 
@@ -30,7 +31,7 @@ def measure(runner: Runner, events: Sequence[Event], shrink: int) -> None:
         for event in selected:
             cell = Cell(event.scenario, LOOPBACK, name, runner.run, system.client.library, "s")
             with recording_failure(cell):
-                site.run(event, cell)
+                event.measure(site, cell)
             others = (runner.results.find(event.scenario, LOOPBACK, each) for each in OPERATORS)
             runner.record([cell, *(each for each in others if each and each.system != name)])
             os.sync()

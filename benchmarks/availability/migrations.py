@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import apsw
 from django.db import migrations as ops
@@ -21,10 +21,8 @@ from django.db.models.functions import Left
 from benchmarks import plan
 from benchmarks.availability.application import TABLE
 from benchmarks.availability.operators import LONG_SECONDS
+from benchmarks.availability.site import Site
 from benchmarks.systems.base import wait_for
-
-if TYPE_CHECKING:
-    from benchmarks.availability.events import Site
 
 _APP = "bench"
 _ID = "id", models.AutoField(primary_key=True)

@@ -16,7 +16,6 @@ from sqlalchemy import CheckConstraint, Constraint
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 from raftsql_driver.sql.checks import is_volatile
-from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
 
 _SQLiteImpl: Any = DefaultImpl.get_by_dialect(SQLiteDialect())
 
@@ -49,7 +48,7 @@ class RaftsqlImpl(_SQLiteImpl):  # type: ignore[misc]
         type, such as `Boolean`, are skipped as on SQLite, because they would prevent DROP COLUMN.
         """
         return (
-            isinstance(self.dialect, RaftsqlDialect)
+            getattr(self.dialect, "alters_check_constraints", False)
             and (isinstance(constraint, CheckConstraint) or type(constraint) is Constraint)
             and constraint._create_rule is None
         )

@@ -129,6 +129,7 @@ class RaftsqlDialect(SQLiteDialect):
     driver = "raftsql"
     supports_statement_cache = True
     returns_native_bytes = True
+    alters_check_constraints = True  # See `alembic_impl`.
     colspecs = SQLiteDialect_pysqlite.colspecs  # These types respect `native_datetime`.
     statement_compiler = RaftsqlCompiler
     execution_ctx_cls = RaftsqlExecutionContext

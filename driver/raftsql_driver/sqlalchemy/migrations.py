@@ -9,7 +9,6 @@ connection keeps the longer timeouts until it returns to the pool.
 from __future__ import annotations
 
 import sys
-from importlib import import_module
 from typing import Any, Final
 
 from sqlalchemy.engine import Connection
@@ -25,7 +24,7 @@ _RESTORE: Final = "raftsql_restore_timeouts"
 def extend_alembic(*_: Any) -> None:
     """Load `alembic_impl` if the program has imported Alembic, which is slow to import."""
     if "alembic.migration" in sys.modules:
-        import_module("raftsql_driver.sqlalchemy.alembic_impl")
+        from raftsql_driver.sqlalchemy import alembic_impl  # noqa: F401
 
 
 def raise_timeouts_for_alembic(statement: object, connection: Connection) -> None:
