@@ -24,11 +24,10 @@ from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Sender
 from raftsql.engine.transactions import large_results
 from raftsql.engine.transactions.read_set import (
+    PlainReadValidator,
     ReadSet,
+    ReadValidator,
     RecordedRead,
-    find_changed_plain_read,
-    find_changed_read,
-    tables_written,
 )
 from raftsql.engine.writes.chunks import CHUNK_BYTES, RequestLog
 from raftsql.engine.writes.plain import PlainPath
@@ -196,7 +195,8 @@ class OpenTransaction:
         with self._writer.guard:
             self._open_plain()
             clock_ms = max(self._writer.clock_ms, clock_ms)
-            return find_changed_plain_read(plain, read_set, entries, self._user, clock_ms, seed)
+            validator = PlainReadValidator(plain, read_set, entries, self._user, clock_ms, seed)
+            return validator.find_changed()
 
     def commit_plain(
         self, plain: PlainPath, request: WriteRequest, clock_ms: int
@@ -342,10 +342,7 @@ class OpenTransaction:
             self._uncommitted.open()
             writer.pinned.set(max(self._clock_ms, writer.clock_ms, clock_ms), seed)
             writer.interrupter.start(check)
-            statements, written = writer.statements, None
-            if entries is not None:
-                written = tables_written(entries, statements.compiler.cache, self.settings)
-            changed = find_changed_read(statements, read_set, written, self._user)
+            changed = ReadValidator(writer, read_set, entries, self._user).find_changed()
             writer.interrupter.finish()
             if writer.recovery() is Recovery.ROLL_BACK:
                 self._uncommitted.unwind()

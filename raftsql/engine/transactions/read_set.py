@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
@@ -25,6 +26,7 @@ from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.plain import PlainPath
+from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import READS, WRITES
 from raftsql.sql.classify import leading_word
@@ -210,81 +212,103 @@ _SAVEPOINTS: Final = frozenset({"SAVEPOINT", "RELEASE", "ROLLBACK"})
 # Validating a read set.
 
 
-def find_changed_plain_read(
-    plain: PlainPath,
-    read_set: ReadSet,
-    entries: Sequence[Entry] | None,
-    user: int,
-    clock_ms: int,
-    seed: int,
-) -> RecordedRead | None:
-    """Like `find_changed_read`, on the plain path. Raises Detour.
+class ReadValidator:
+    """Decides whether the results in a read set have changed, using the writer connection."""
 
-    `entries` holds the log entries after the read view, or is None if they are unknown. Repeating
-    a plain query is faster than finding out which tables they have changed.
-    """
-    for read in read_set:
+    def __init__(
+        self, writer: Writer, read_set: ReadSet, entries: Sequence[Entry] | None, user: int
+    ) -> None:
+        """`entries` holds the log entries after the read view, or is None if they are unknown."""
+        self._writer, self._read_set, self._entries, self._user = writer, read_set, entries, user
+        self._rows = self._size = 0
+
+    def find_changed(self) -> RecordedRead | None:
+        """Return the first read whose result may have changed, or None if there is none.
+
+        If the read set is full, its last read is returned without any checks.
+        """
+        if self._read_set.is_full:
+            *_, last = self._read_set
+            return last
+        for read in self._read_set:
+            try:
+                if self._has_changed(read):
+                    return read
+            except COMMAND_ERRORS as error:
+                if not _is_same_failure(read, self._writer.statements.failure(error, read.sql)):
+                    return read
+        return None
+
+    def _has_changed(self, read: RecordedRead) -> bool:
+        if leading_word(read.sql) == "EXPLAIN":
+            return False  # A query plan contains no table data.
+        statements = self._writer.statements
+        statements.like.prepare(read.sql, statements.schema)
+        plan = statements.compiler.describe(read.sql, self._user)
+        if read.is_comparable:
+            statements.compiler.examine(read.sql, read.parameters, plan, self._user)
+        return self._may_be_affected(read, plan) and not self._is_confirmed(read, plan)
+
+    @cached_property
+    def _written(self) -> frozenset[str] | None:
+        if self._entries is None:
+            return None
+        cache = self._writer.statements.compiler.cache
+        return tables_written(self._entries, cache, self._writer.settings)
+
+    def _may_be_affected(self, read: RecordedRead, plan: CompiledStatement) -> bool:
+        return _may_read(plan, read.sql, self._written, self._writer.statements)
+
+    def _is_confirmed(self, read: RecordedRead, plan: CompiledStatement) -> bool:
+        """Return whether the query can be repeated, and then has the same result."""
+        self._rows += read.length
+        self._size += read.size
+        return (
+            read.is_comparable
+            and read.cursor not in self._read_set.open_cursors
+            and not plan.calls_counters  # The counters here are not the client's.
+            and self._rows <= MAX_COMPARED_ROWS
+            and self._size <= MAX_COMPARED_BYTES
+            and self._repeat(read, plan)
+        )
+
+    def _repeat(self, read: RecordedRead, plan: CompiledStatement) -> bool:
+        cursor = self._writer.statements.query(read.sql, read.parameters, plan)
+        try:
+            if read.failed is None:
+                return read.matches(plan.columns, cursor)
+            deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.
+            return False
+        finally:
+            cursor.close(force=True)
+
+
+class PlainReadValidator(ReadValidator):
+    """Applies the same rules, but runs the queries on the plain path. Raises Detour."""
+
+    def __init__(
+        self,
+        plain: PlainPath,
+        read_set: ReadSet,
+        entries: Sequence[Entry] | None,
+        user: int,
+        clock_ms: int,
+        seed: int,
+    ) -> None:
+        super().__init__(plain.uncommitted.writer, read_set, entries, user)
+        self._plain, self._clock_ms, self._seed = plain, clock_ms, seed
+
+    def _has_changed(self, read: RecordedRead) -> bool:
         if not read.is_comparable or read.failed is not None or read.cursor is not None:
             raise Detour(Obstacle.AFTER_UNUSUAL_READ)
-        plan = plain.plan(read.sql, user)
-        done = plain.run(plan, Statement(read.sql, read.parameters), clock_ms, seed, 0)
-        if not read.matches(plan.columns, iter(done.rows or ())):
-            writer = plain.uncommitted.writer
-            cache = writer.statements.compiler.cache
-            written = None if entries is None else tables_written(entries, cache, writer.settings)
-            if _may_read(plan, read.sql, written, writer.statements):
-                return read
-    return None
+        plan = self._plain.plan(read.sql, self._user)
+        # Repeating a plain query is faster than finding out which tables have changed.
+        return not self._is_confirmed(read, plan) and self._may_be_affected(read, plan)
 
-
-def find_changed_read(
-    statements: Statements, read_set: ReadSet, written: frozenset[str] | None, user: int
-) -> RecordedRead | None:
-    """Return a read whose result may have changed, or None if all results are unchanged.
-
-    `written` lists the tables modified since the read view, or is None if they are unknown. Reads
-    are checked in order. If the read set is full, its last read is returned without any checks.
-    """
-    if read_set.is_full:
-        *_, last = read_set
-        return last
-    rows = size = 0
-    for read in read_set:
-        if leading_word(read.sql) == "EXPLAIN":
-            continue  # A query plan contains no table data.
-        try:
-            statements.like.prepare(read.sql, statements.schema)
-            cached = statements.compiler.describe(read.sql, user)
-            if read.is_comparable:
-                statements.compiler.examine(read.sql, read.parameters, cached, user)
-            if not _may_read(cached, read.sql, written, statements):
-                continue
-            rows, size = rows + read.length, size + read.size
-            if (
-                not read.is_comparable
-                or read.cursor in read_set.open_cursors
-                or cached.calls_counters  # The counters here are not the client's.
-                or rows > MAX_COMPARED_ROWS
-                or size > MAX_COMPARED_BYTES
-            ):
-                return read
-            if not _has_same_result(statements, read, cached):
-                return read
-        except COMMAND_ERRORS as error:
-            if not _is_same_failure(read, statements.failure(error, read.sql)):
-                return read
-    return None
-
-
-def _has_same_result(statements: Statements, read: RecordedRead, cached: CompiledStatement) -> bool:
-    cursor = statements.query(read.sql, read.parameters, cached)
-    try:
-        if read.failed is None:
-            return read.matches(cached.columns, cursor)
-        deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.
-        return False
-    finally:
-        cursor.close(force=True)
+    def _repeat(self, read: RecordedRead, plan: CompiledStatement) -> bool:
+        statement = Statement(read.sql, read.parameters)
+        done = self._plain.run(plan, statement, self._clock_ms, self._seed, 0)
+        return read.matches(plan.columns, iter(done.rows or ()))
 
 
 def _is_same_failure(read: RecordedRead, current: Failed) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -10,15 +11,19 @@ from typing import Any
 import msgspec
 import pytest
 
+from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.engine.transactions import read_set
 from raftsql.engine.transactions.read_set import RecordedRead, tables_written
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Failed, Settings, Statement
 from tests.engine.test_unexpected_errors import BROKEN, QUERY, break_index
-from tests.support.engine import Harness, execute, timeout_after
+from tests.support.engine import Harness, execute, plain_path, timeout_after
 from tests.support.marks import sample
 from tests.support.readers import Readers
+from tests.support.write_paths import BOTH_PATHS, only_path
+
+pytestmark = BOTH_PATHS
 
 ON = Settings.FOREIGN_KEYS
 
@@ -105,13 +110,13 @@ class ReadingClient:
         transaction = self.harness.machine.begin_transaction(more.get("settings", ON))
         check = timeout_after(more.get("checks", 10_000))
         entries = more.pop("entries", self.entries())
+        reads, clock_ms = self.view.read_set, self.harness.log.clock_ms
         try:
+            with suppress(Detour):
+                plain = plain_path(self.harness.machine, transaction.settings)
+                return transaction.find_changed_plain_read(plain, reads, entries, clock_ms, 1)
             return transaction.find_changed_read(
-                self.view.read_set,
-                entries,
-                clock_ms=self.harness.log.clock_ms,
-                seed=1,
-                check=check,
+                reads, entries, clock_ms=clock_ms, seed=1, check=check
             )
         finally:
             transaction.roll_back()
@@ -293,12 +298,14 @@ def test_detects_write_of_trigger_that_was_dropped_twice(client: ReadingClient) 
     assert client.changed() is not None
 
 
+@only_path("general")
 def test_detects_write_of_another_leader(client: ReadingClient) -> None:
     client.read("SELECT count(*) FROM noted")
     client.harness.apply(client.harness.log.sql("DELETE FROM child"))
     assert client.changed() is not None
 
 
+@only_path("general")
 def test_foreign_key_check_depends_on_parent_table(client: ReadingClient) -> None:
     client.read("PRAGMA foreign_key_check(child)")
     client.harness.sql("UPDATE parent SET n = 7", settings=Settings(0))
