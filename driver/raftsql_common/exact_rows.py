@@ -1,16 +1,14 @@
 """Reads all rows of a table, including TEXT values that are not valid UTF-8.
 
 SQLite stores any bytes as TEXT, for example the result of `CAST(x'ff' AS TEXT)`, and fetching such
-a value is an error. Checksums and dumps need every row. Rows are therefore read with a plain query
-at first. If that query fails, the remaining rows are read with a slower query that returns TEXT as
-bytes.
+a value is an error. Checksums and dumps need every row.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 _MAX_COLUMNS: Final = 2_000
 """SQLite's limit for the columns of a table, and also of a result."""
@@ -21,35 +19,42 @@ _TAGGED: Final = (
 )
 """A SQL expression that returns a TEXT or BLOB value as bytes, prefixed with a type tag."""
 
+Execute: TypeAlias = Callable[[str], Iterable[Sequence[Any]]]
 
-def exact_rows(
-    execute: Callable[[str], Iterable[Sequence[Any]]],
-    table: str,
-    columns: Sequence[str],
-    decode_error: type[Exception] = UnicodeDecodeError,
-) -> Iterator[Sequence[Any]]:
-    """Yield the rows of a table, with invalid bytes in TEXT decoded by "surrogateescape".
 
-    `execute` is the function that runs a query. The function must run all queries in one
-    transaction, and must raise `decode_error` for invalid UTF-8. `table` and `columns` must already
-    be quoted.
+def exact_rows(execute: Execute, table: str, columns: Sequence[str]) -> Iterator[Sequence[Any]]:
+    """Yield the same rows as `tagged_rows`, but from a faster query while the text is valid.
+
+    `execute` must run all queries in one transaction, and raise UnicodeDecodeError for invalid
+    UTF-8. `table` and `columns` must already be quoted.
     """
-    if len(columns) > _MAX_COLUMNS:  # The rowid can be one column too many.
-        first = exact_rows(execute, table, columns[:1], decode_error)
-        rest = exact_rows(execute, table, columns[1:], decode_error)
-        yield from ((*left, *right) for left, right in zip(first, rest, strict=True))
-        return
     # Without an index, both queries return the rows in the same order.
     source, count = f"{table} NOT INDEXED", 0
-    with suppress(decode_error):
-        for row in execute(f"SELECT {', '.join(columns)} FROM {source}"):
-            yield row
-            count += 1
+    if len(columns) <= _MAX_COLUMNS:
+        with suppress(UnicodeDecodeError):
+            for row in execute(f"SELECT {', '.join(columns)} FROM {source}"):
+                yield row
+                count += 1
+            return
+    yield from tagged_rows(execute, source, columns, count)
+
+
+def tagged_rows(
+    execute: Execute, source: str, columns: Sequence[str], offset: int = 0
+) -> Iterator[Sequence[Any]]:
+    """Yield `SELECT columns FROM source`, with invalid bytes in TEXT decoded by "surrogateescape".
+
+    The query returns TEXT as bytes, so no converter or `text_factory` can change a value.
+    """
+    if len(columns) > _MAX_COLUMNS:  # The rowid can be one column too many.
+        first = tagged_rows(execute, source, columns[:1], offset)
+        rest = tagged_rows(execute, source, columns[1:], offset)
+        yield from ((*left, *right) for left, right in zip(first, rest, strict=True))
         return
     # The expression repeats its column, so long names could exceed the limit on a query's length.
     aliased = ", ".join(f"{column} AS c{number}" for number, column in enumerate(columns))
     tagged = ", ".join(_TAGGED.format(f"c{number}") for number in range(len(columns)))
-    query = f"SELECT {tagged} FROM (SELECT {aliased} FROM {source}) LIMIT -1 OFFSET {count}"
+    query = f"SELECT {tagged} FROM (SELECT {aliased} FROM {source}) LIMIT -1 OFFSET {offset}"
     for row in execute(query):
         yield tuple(map(_untagged, row))
 

@@ -12,9 +12,9 @@ from tempfile import TemporaryFile, gettempdir
 from typing import IO, Any
 
 from raftsql.backup import encryption, files
-from raftsql.engine.files.backup import dump
 from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.replica.database import IncrementalSync
+from raftsql_driver.sql.export import copy_script
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import receive
 from raftsql_shell.output import CommandError, confirm
@@ -89,7 +89,7 @@ def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
             return
         with closing(open_immutable(copy)) as connection:
             connection.execute("BEGIN")
-            for statement in dump(connection):
+            for statement in copy_script(connection.execute):
                 output.write(statement.encode())
 
 

@@ -1,4 +1,4 @@
-"""Backup, restore and SQL export of the whole database: `.backup`, `.restore` and `.dump`.
+"""Backup and restore of the whole database: `.backup` and `.restore`.
 
 A backup is written to a temporary file, verified against its digest, and then renamed. A file with
 the requested name is therefore always a complete backup.
@@ -7,23 +7,17 @@ the requested name is therefore always a complete backup.
 from __future__ import annotations
 
 import os
-import re
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from blake3 import blake3
 
 from raftsql_common import platform
-from raftsql_common.exact_rows import exact_rows
-from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
-from raftsql_driver.errors import OperationalError
 from raftsql_shell.output import CommandError, Progress
-from raftsql_shell.statements import literal, quote_name, terminated
 
 if TYPE_CHECKING:
-    from raftsql_driver import Connection
     from raftsql_shell.admin import AdminClient
 
 PART_BYTES: Final = 960 << 10
@@ -184,139 +178,3 @@ def check_closed(path: Path) -> None:
 def _unmerged_file(path: Path) -> Path | None:
     candidates = (path.with_name(path.name + suffix) for suffix in ("-wal", "-journal"))
     return next((file for file in candidates if os.path.exists(file) and file.stat().st_size), None)
-
-
-# `.dump` generates SQL that recreates the database from one consistent snapshot. It preserves
-# rowids even if no column exposes them, because full-text tables refer to them.
-
-MAX_INSERT_ROWS: Final = 200
-"""Maximum number of rows per INSERT. Loading a dump costs one round trip per statement."""
-INSERT_CHARACTERS: Final = 1 << 20
-"""Target length of an INSERT statement in characters. The value is a quarter of the maximum length
-that a node accepts."""
-TRANSACTION_CHARACTERS: Final = 8 << 20
-"""Number of characters after which the dump commits and starts a new transaction."""
-_SCHEMA: Final = (
-    "SELECT type, name, tbl_name, sql FROM sqlite_schema "
-    "WHERE sql IS NOT NULL AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' "
-    "AND tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT IN "
-    "(SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow') ORDER BY rowid"
-)
-_CONTENTLESS: Final = re.compile(
-    r"""\s*CREATE\s+VIRTUAL\b.*\bcontent\s*=\s*(?:''|"")""", re.IGNORECASE | re.DOTALL
-)
-"""A pattern that matches the definition of a contentless full-text table. Such a table stores an
-index of the text, but not the text itself."""
-_READ_ONLY: Final = re.compile(
-    r"\s*CREATE\s+VIRTUAL\b.*\bUSING\s+fts5vocab\b",
-    re.IGNORECASE | re.DOTALL,
-)
-"""A pattern that matches the definition of a read-only virtual table, which has no rows of its
-own to dump."""
-_HAS_HIDDEN_ROWID: Final = (
-    "SELECT NOT wr AND (NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE pk)"
-    " OR EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"
-    " FROM pragma_table_list(?1) WHERE schema = 'main'"
-)
-"""A query that returns 1 if a table has a rowid but no column that is an alias for the rowid."""
-
-
-def dump(
-    connection: Connection, patterns: Sequence[str], warn: Callable[[str], None]
-) -> Iterator[str]:
-    """Yield SQL that recreates the tables named in `patterns`, or all tables, with their rows.
-
-    `warn` is called with a message for any data that the SQL cannot restore.
-    """
-    owns_transaction = not connection.in_transaction
-    if owns_transaction:
-        connection.execute("BEGIN")
-    try:
-        entries = connection.execute(_SCHEMA).fetchall()
-        if patterns:
-            requested = {name.casefold() for name in patterns}
-            entries = [entry for entry in entries if entry[2].casefold() in requested]
-            if missing := requested - {entry[2].casefold() for entry in entries}:
-                raise CommandError(f"no such table: {min(missing)}")
-        tables = [(name, sql) for kind, name, _, sql in entries if kind == "table"]
-        yield "PRAGMA foreign_keys=OFF;\nBEGIN;\n"
-        characters = 0
-        for table, sql in tables:
-            yield terminated(sql)
-            if _READ_ONLY.match(sql):
-                continue
-            if _CONTENTLESS.match(sql):
-                warn(
-                    f"{table} is a contentless full-text table, so the dump contains none of its "
-                    "rows; repopulate it, or use .backup to keep its index"
-                )
-                continue
-            for rows in _rows(connection, table):
-                if len(rows) > MAX_STATEMENT_CHARACTERS:
-                    warn(
-                        f"{table} has a row that exceeds the maximum statement length, so this "
-                        "dump cannot be loaded into raftsql; use .backup instead"
-                    )
-                characters += len(rows)
-                if characters > TRANSACTION_CHARACTERS:
-                    yield "COMMIT;\nBEGIN;\n"
-                    characters = len(rows)
-                yield rows
-        yield from _sequences(connection, [table for table, _ in tables])
-        for kind in ("index", "view", "trigger"):
-            yield from (terminated(entry[3]) for entry in entries if entry[0] == kind)
-        yield "COMMIT;\nPRAGMA foreign_keys=ON;\n"
-    finally:
-        if owns_transaction:
-            connection.rollback()
-
-
-def _rows(connection: Connection, table: str) -> Iterator[str]:
-    columns, name = (
-        [quote_name(column) for column in _columns(connection, table)],
-        quote_name(table),
-    )
-    prefix = f"INSERT INTO {name}({','.join(columns)}) VALUES\n"
-    batch: list[str] = []
-    characters = 0
-    for row in exact_rows(connection.execute, name, columns, OperationalError):
-        values = _values(map(literal, row))
-        if len(batch) == MAX_INSERT_ROWS or (
-            batch and characters + len(values) > INSERT_CHARACTERS
-        ):
-            yield prefix + ",\n".join(batch) + ";\n"
-            batch, characters = [], 0
-        batch.append(values)
-        characters += len(values)
-    if batch:
-        yield prefix + ",\n".join(batch) + ";\n"
-
-
-def _columns(connection: Connection, table: str) -> list[str]:
-    """Return the writable columns of a table.
-
-    The list starts with the rowid unless a column is an alias for the rowid.
-    """
-    rows = connection.execute(
-        "SELECT name, hidden FROM pragma_table_xinfo(?) ORDER BY cid", (table,)
-    ).fetchall()
-    columns = [column for column, hidden in rows if not hidden]
-    if connection.execute(_HAS_HIDDEN_ROWID, (table,)).fetchall() != [(1,)]:
-        return columns
-    taken = {column.lower() for column, _ in rows}
-    return [alias for alias in ("rowid", "_rowid_", "oid") if alias not in taken][:1] + columns
-
-
-def _values(literals: Iterable[str]) -> str:
-    return f"({','.join(literals)})"
-
-
-def _sequences(connection: Connection, tables: list[str]) -> Iterator[str]:
-    """Yield SQL that restores the AUTOINCREMENT counters, so that no rowid is reused."""
-    cursor = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")
-    if not cursor.fetchall():
-        return
-    for table, sequence in connection.execute("SELECT name, seq FROM sqlite_sequence").fetchall():
-        if table in tables:
-            yield f"DELETE FROM sqlite_sequence WHERE name = {literal(table)};\n"
-            yield f"INSERT INTO sqlite_sequence(name,seq) VALUES({literal(table)},{sequence});\n"

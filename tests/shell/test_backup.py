@@ -12,7 +12,8 @@ import pytest
 from raftsql_common.backup_label import Origin, add_label
 from raftsql_common.frames import MAX_TRANSACTION_BYTES
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
-from raftsql_shell import backup
+from raftsql_driver.sql.export import INSERT_CHARACTERS
+from raftsql_shell.dump import TRANSACTION_CHARACTERS
 from tests.shell.conftest import CapturingShell
 from tests.shell.fake import ShellServer
 
@@ -136,7 +137,7 @@ def test_dump_respects_statement_length_limit(shell: CapturingShell) -> None:
 def test_dump_respects_transaction_size_limit(
     shell: CapturingShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "TRANSACTION_CHARACTERS", 100_000)
+    monkeypatch.setattr("raftsql_shell.dump.TRANSACTION_CHARACTERS", 100_000)
     shell.type(
         "CREATE TABLE t(a INTEGER PRIMARY KEY, b);"
         "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE x < 1000) "
@@ -145,7 +146,7 @@ def test_dump_respects_transaction_size_limit(
     output = shell.type(".dump")
     assert max(map(len, output.split("COMMIT;"))) < 2 * 100_000 + 100
     assert query_dump(output, "SELECT count(*) FROM t") == [(1000,)]
-    assert 4 * backup.TRANSACTION_CHARACTERS + backup.INSERT_CHARACTERS < MAX_TRANSACTION_BYTES
+    assert 4 * TRANSACTION_CHARACTERS + INSERT_CHARACTERS < MAX_TRANSACTION_BYTES
 
 
 def test_dump_warns_about_contentless_full_text_table(shell: CapturingShell) -> None:
@@ -155,7 +156,7 @@ def test_dump_warns_about_contentless_full_text_table(shell: CapturingShell) -> 
     )
     output = shell.type(".dump")
     assert "found is a contentless" in output
-    assert "INSERT INTO found" not in output
+    assert "INSERT INTO" not in output
 
 
 def test_backup_does_not_overwrite_special_file(shell: CapturingShell, tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ from raftsql_driver.network.transport import (
     shared_cluster,
 )
 from raftsql_driver.rows import RowFactory, RowT
-from raftsql_driver.sql import dumps
+from raftsql_driver.sql import export
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.steps import (
     Compute,
@@ -358,17 +358,13 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         writes a virtual table as CREATE VIRTUAL TABLE and ordinary INSERT statements.
 
         Args:
-            filter: A LIKE pattern for the names of the objects to dump. Requires Python 3.13.
+            filter: A LIKE pattern for the names of the objects to dump.
 
         Returns:
             An iterator over the statements that recreate the database.
         """
-        from sqlite3 import dump  # This module works with any DB-API connection.
-
         self._state.check_open()
-        options = {} if filter is None else {"filter": filter}
-        statements = dump._iterdump(self, **options)  # type: ignore[attr-defined]
-        return dumps.iterdump(statements, self._query_tuples)
+        return export.iterdump(self._query_tuples, filter)
 
     def backup(
         self,
@@ -382,7 +378,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """Replace a local SQLite database with a consistent copy of the cluster's database.
 
         The rows are first collected in a temporary file, so the target stays unchanged if that
-        fails. Other clients can write meanwhile. The copy omits the statistics of ANALYZE.
+        fails. Other clients can write meanwhile.
 
         Args:
             target: A connection of the `sqlite3` module.

@@ -5,21 +5,28 @@ Instead, the dump turns on PRAGMA writable_schema, inserts the definition into s
 fills the table's shadow tables directly. Nodes reject writes to sqlite_schema and to shadow tables,
 because invalid contents can crash SQLite.
 
-- `DumpLoader` rewrites such a dump while it is loaded. The shadow tables are loaded as ordinary
-  tables. At the end of the dump, the virtual table replaces these tables, and the text is indexed
-  again.
-- `iterdump` writes a dump that has CREATE VIRTUAL TABLE and ordinary INSERTs in the first place.
+`DumpLoader` rewrites such a dump while it is loaded. The shadow tables are loaded as ordinary
+tables. At the end of the dump, the virtual table replaces them, and the text is indexed again.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
-from raftsql_common.tokens import STRING, Token, ascii_upper, iter_tokens, quoted, tokenize, word
+from raftsql_common.tokens import (
+    STRING,
+    Token,
+    ascii_upper,
+    iter_tokens,
+    literal,
+    quoted,
+    tokenize,
+    word,
+)
 from raftsql_driver.errors import NotSupportedError
 
 _RTREE_SHADOWS: Final = ("node", "parent", "rowid")
@@ -78,6 +85,12 @@ class VirtualTable:
         """The names of the shadow tables that may exist."""
         suffixes = _SHADOWS.get(self.module, ())
         return [f"{self.name}_{s}" for s in suffixes if s != "content" or self.content is None]
+
+    @property
+    def schema_insert(self) -> str:
+        """The statement with which a dump defines the table without creating its shadow tables."""
+        values = ",".join(map(literal, ("table", self.name, self.name, 0, self.sql)))
+        return f"INSERT INTO sqlite_master(type,name,tbl_name,rootpage,sql) VALUES({values})"
 
     @property
     def insert(self) -> str:
@@ -210,43 +223,3 @@ def translate_script(script: Iterable[str]) -> list[str]:
     translated = [statement for sql in script for statement in loader.translate(sql)]
     loader.finish()
     return translated
-
-
-def iterdump(dump: Iterable[str], query: Callable[[str], Iterable[Any]]) -> Iterator[str]:
-    """Rewrite the virtual tables in `dump`, the output of sqlite3's `iterdump()`.
-
-    `query` is a function that runs SQL on the database that is being dumped.
-    """
-    definitions = query("SELECT name, sql FROM sqlite_schema WHERE sql GLOB 'CREATE VIRTUAL *'")
-    tables = [VirtualTable.parse(name, sql) for name, sql in definitions]
-    replaced = {ascii_upper(name) for table in tables for name in (table.name, *table.shadows)}
-    dumped: list[VirtualTable] = []
-    for sql in dump:
-        if table := _inserted_table(sql):
-            if table.content == "":
-                raise NotSupportedError(
-                    f"cannot dump {table.name!r}: a contentless full-text table has no rows to"
-                    " insert; run `raftsql backup FILE`"
-                )
-            dumped.append(table)
-            yield f"{table.sql};"
-        elif sql == "COMMIT;":  # All content tables and views exist by now.
-            for table in dumped:
-                yield from _rows(table, query)
-            yield sql
-        elif not (_WRITABLE_SCHEMA.fullmatch(sql) or _target(sql) in replaced):
-            yield sql
-
-
-def _rows(table: VirtualTable, query: Callable[[str], Iterable[Any]]) -> Iterator[str]:
-    """Yield the statements that fill a virtual table."""
-    if table.module == "FTS5":
-        config = quoted(f"{table.name}_config")
-        for key, value in query(f"SELECT quote(k), quote(v) FROM {config} WHERE k != 'version'"):
-            yield f"{table.command}, rank) VALUES ({key}, {value});"
-    if table.content:
-        yield f"{table.command}) VALUES ('rebuild');"
-    elif table.shadows:
-        literals = ", ".join(f"quote({column})" for column in table.row)
-        for row in query(f"SELECT {literals} FROM {quoted(table.name)}"):
-            yield f"{table.insert} VALUES ({', '.join(row)});"

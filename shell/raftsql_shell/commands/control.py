@@ -332,7 +332,7 @@ def dump_(shell: Shell, *tables: str) -> None:
 
     The dump is a consistent snapshot. To write it to a file, run `.once FILE` first.
     """
-    from raftsql_shell.backup import dump
+    from raftsql_shell.dump import dump
 
     shell.output.write(dump(shell.client.connection, tables, shell.note))
 

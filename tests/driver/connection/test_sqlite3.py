@@ -5,7 +5,6 @@ from __future__ import annotations
 import array
 import datetime
 import sqlite3
-import sys
 import threading
 import traceback
 from collections.abc import Iterator, Sequence
@@ -325,9 +324,8 @@ def test_iterdump_recreates_database(nodes: Nodes) -> None:
     copy.executescript("\n".join(connection.iterdump()))
     for query in ("SELECT * FROM dumped", "SELECT seq FROM sqlite_sequence WHERE name = 'dumped'"):
         assert copy.execute(query).fetchall() == connection.execute(query).fetchall()
-    if sys.version_info >= (3, 13):
-        assert len(list(connection.iterdump(filter="none"))) == 2
-        assert any("it''s" in line for line in connection.iterdump(filter="dum%"))
+    assert len(list(connection.iterdump(filter="none"))) == 2
+    assert any("it''s" in line for line in connection.iterdump(filter="dum%"))
     connection.execute("DROP TABLE dumped")
     copy.close()
     connection.close()

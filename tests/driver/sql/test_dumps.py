@@ -14,8 +14,8 @@ import apsw
 import pytest
 
 import raftsql
-from raftsql.engine.files import backup
 from raftsql_driver.sql.dumps import translate_script
+from raftsql_driver.sql.export import copy_script
 from raftsql_driver.sql.statements import split
 from tests.support.nodes import Nodes
 
@@ -61,10 +61,10 @@ def cluster(nodes: Nodes) -> Iterator[raftsql.Connection]:
 
 
 def backup_dump(path: Path) -> str:
-    """Return a dump whose shadow tables come before their virtual tables, as after a VACUUM."""
+    """Return the output of `backup --sql`."""
     with closing(apsw.Connection(str(path))) as connection:
         connection.execute("BEGIN")
-        return "".join(backup.dump(connection))
+        return "".join(copy_script(connection.execute))
 
 
 @pytest.mark.e2e

@@ -1,3 +1,5 @@
+"""The script of `backup --sql` has the same checksum as its source."""
+
 from __future__ import annotations
 
 import random
@@ -8,9 +10,9 @@ import apsw
 import pytest
 
 from raftsql.engine.files import checksum
-from raftsql.engine.files.backup import dump
 from raftsql.engine.sqlite import system_tables
 from raftsql_common.sqlite_config import PRAGMAS
+from raftsql_driver.sql.export import copy_script
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 
 
@@ -34,7 +36,7 @@ def loaded(statements: Iterator[str]) -> apsw.Connection:
 
 def round_trip(connection: apsw.Connection) -> apsw.Connection:
     with connection:
-        return loaded(dump(connection))
+        return loaded(copy_script(connection.execute))
 
 
 def test_dump_recreates_equal_database(writer: apsw.Connection) -> None:
@@ -78,21 +80,21 @@ def test_dump_quotes_names() -> None:
 
 def test_dump_omits_system_tables(writer: apsw.Connection) -> None:
     with writer:
-        assert "raftsql" not in "".join(dump(writer))
+        assert "raftsql" not in "".join(copy_script(writer.execute))
 
 
 def test_dump_yields_one_statement_at_a_time(writer: apsw.Connection) -> None:
     writer.execute("CREATE TABLE big (a)")
     writer.execute("INSERT INTO big SELECT zeroblob(500000) FROM plain, plain")
     with writer:
-        statements = dump(writer)
+        statements = copy_script(writer.execute)
         assert max(len(statement) for statement in statements) < 1_100_000
 
 
 def test_plain_sqlite_loads_dump(writer: apsw.Connection) -> None:
     other = sqlite3.connect(":memory:")
     with writer:
-        other.executescript("".join(dump(writer)))
+        other.executescript("".join(copy_script(writer.execute)))
     assert other.execute("SELECT name FROM keyed ORDER BY id").fetchall() == [("A",), ("é",)]
     assert other.execute("SELECT low, high FROM boxes WHERE id = 1").fetchall() == [(0.5, 2.5)]
     assert other.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
@@ -103,7 +105,7 @@ def test_dump_preserves_analyze_statistics(writer: apsw.Connection) -> None:
     writer.execute("ANALYZE")
     other = sqlite3.connect(":memory:")
     with writer:
-        other.executescript("".join(dump(writer)))
+        other.executescript("".join(copy_script(writer.execute)))
     rows = "SELECT * FROM sqlite_stat1 ORDER BY rowid"
     assert other.execute(rows).fetchall() == writer.execute(rows).fetchall() != []
     other.close()
@@ -121,5 +123,5 @@ def test_trailing_comment_in_view_does_not_hide_next_statement() -> None:
     connection.execute("CREATE VIEW a AS SELECT 1 -- one\n; CREATE VIEW b AS SELECT 2 /* two */")
     connection.execute("CREATE VIEW c AS SELECT 3 /* three")
     with connection:
-        script = "".join(dump(connection))
+        script = "".join(copy_script(connection.execute))
     assert loaded(iter([script])).execute("SELECT * FROM a, b, c").fetchall() == [(1, 2, 3)]

@@ -1,0 +1,62 @@
+"""`.dump`: writes one snapshot of the database as a script that a cluster can load."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Final
+
+from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS, literal
+from raftsql_driver.sql.export import Style, walk
+from raftsql_shell.output import CommandError
+
+if TYPE_CHECKING:
+    from raftsql_driver import Connection
+
+TRANSACTION_CHARACTERS: Final = 8 << 20
+"""Number of characters after which the dump commits and starts a new transaction."""
+
+
+def dump(
+    connection: Connection, tables: Sequence[str], warn: Callable[[str], None]
+) -> Iterator[str]:
+    """Yield SQL that recreates the given tables, or all tables, with their rows.
+
+    `warn` is called with a message for any data that the SQL cannot restore.
+    """
+
+    def on_contentless(table: str) -> None:
+        warn(
+            f"{table} is a contentless full-text table, so the dump contains none of its rows;"
+            " repopulate it, or use .backup to keep its index"
+        )
+
+    with ExitStack() as stack:
+        if not connection.in_transaction:
+            connection.execute("BEGIN")
+            stack.callback(connection.rollback)
+        only = _condition(connection, tables)
+        yield "PRAGMA foreign_keys=OFF;\nBEGIN;\n"
+        characters = 0
+        for step in walk(connection.execute, Style.SCRIPT, only, on_contentless):
+            for sql in step.script():
+                if len(sql) > MAX_STATEMENT_CHARACTERS:
+                    warn(
+                        f"{step.name} has a row that exceeds the maximum statement length, so this"
+                        " dump cannot be loaded into raftsql; use .backup instead"
+                    )
+                characters += len(sql)
+                if characters > TRANSACTION_CHARACTERS:
+                    yield "COMMIT;\nBEGIN;\n"
+                    characters = len(sql)
+                yield sql
+        yield "COMMIT;\nPRAGMA foreign_keys=ON;\n"
+
+
+def _condition(connection: Connection, tables: Sequence[str]) -> str:
+    """Return the condition on `sqlite_schema` that selects the tables, which must exist."""
+    conditions = [f"tbl_name = {literal(table)} COLLATE NOCASE" for table in tables]
+    for table, condition in zip(tables, conditions, strict=True):
+        if not connection.execute(f"SELECT 1 FROM sqlite_schema WHERE {condition}").fetchall():
+            raise CommandError(f"no such table: {table}")
+    return " OR ".join(conditions)
