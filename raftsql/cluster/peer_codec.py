@@ -77,7 +77,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 applied_index=message.applied,
                 impairment=cast("wire.Impairment", message.impairment),
                 disk_ms=message.disk_ms,
-                low_on_disk=message.low_on_disk,
+                lacks_room=message.lacks_room,
                 has_readers=message.has_readers,
             )
             return {"heartbeat_response": response}
@@ -131,7 +131,7 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
                 # A later release may have more reasons, which also mean that the node can't serve.
                 _IMPAIRMENTS.get(body.impairment, raft.Impairment.BEHIND),
                 body.disk_ms,
-                body.low_on_disk,
+                body.lacks_room,
                 body.has_readers,
             )
         case "request_vote":

@@ -307,7 +307,7 @@ class Follower(NonLeader):
                 node.log.applied,
                 node.impairment,
                 node.disk.save_ms,
-                node.low_on_disk,
+                node.lacks_room,
                 node.has_readers,
             )
             node.send_with_state(source, reply)

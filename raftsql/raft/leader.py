@@ -232,14 +232,14 @@ class Leader:
             raise ProposalDropped(DropReason.NO_DATA, node.id)
 
     @property
-    def disks_are_full(self) -> bool:
-        """Whether low disk space prevents a quorum of responsive voters from storing entries."""
+    def quorum_lacks_room(self) -> bool:
+        """Whether a lack of room prevents a quorum of responsive voters from storing entries."""
         voters = self.node.membership.voters
         peers = [self.progress[v] for v in voters if v != self.node.id]
-        if not (self.node.low_on_disk or any(peer.low_on_disk for peer in peers)):
+        if not (self.node.lacks_room or any(peer.lacks_room for peer in peers)):
             return False
-        with_space = sum(self._is_responsive(peer) and not peer.low_on_disk for peer in peers)
-        return with_space + (not self.node.low_on_disk) < majority(len(voters))
+        with_room = sum(self._is_responsive(peer) and not peer.lacks_room for peer in peers)
+        return with_room + (not self.node.lacks_room) < majority(len(voters))
 
     @property
     def others_disk_ms(self) -> int | None:
@@ -681,7 +681,7 @@ class Leader:
             case HeartbeatResponse():
                 if progress is not None:
                     progress.applied, progress.impairment = message.applied, message.impairment
-                    progress.disk_ms, progress.low_on_disk = message.disk_ms, message.low_on_disk
+                    progress.disk_ms, progress.lacks_room = message.disk_ms, message.lacks_room
                     progress.has_readers = message.has_readers
                     self._record_response(progress, message.read_sequence)
                     self._on_heartbeat_response(source, progress)

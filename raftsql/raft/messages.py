@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Final
 
 from msgspec import Struct
 
@@ -80,7 +79,8 @@ class Impairment(IntEnum):
     NONE = 0
     STUCK = 1
     HUNG_DISK = 2
-    VACUUM = 3
+    PAUSED = 3
+    """The state machine applies no entries for a while, by plan."""
     SLOW_DISK = 4
     BEHIND = 5
     STOPPING = 6
@@ -89,22 +89,6 @@ class Impairment(IntEnum):
     def is_temporary(self) -> bool:
         """Whether it makes sense to wait for the node."""
         return self not in (Impairment.STUCK, Impairment.STOPPING)
-
-    @property
-    def description(self) -> str:
-        """The description that follows "the node" or "node 2" in a message."""
-        return _DESCRIPTIONS[self]
-
-
-_DESCRIPTIONS: Final = {
-    Impairment.NONE: "can serve",
-    Impairment.STUCK: "is waiting for a repair",
-    Impairment.HUNG_DISK: "has a disk that is not responding",
-    Impairment.VACUUM: "is running VACUUM",
-    Impairment.SLOW_DISK: "has a disk that is much slower than the other nodes' disks",
-    Impairment.BEHIND: "is still applying earlier writes",
-    Impairment.STOPPING: "is stopping",
-}
 
 
 class Append(Struct, frozen=True):
@@ -160,7 +144,7 @@ class HeartbeatResponse(Struct, frozen=True, gc=False):
     impairment: Impairment = Impairment.NONE
     disk_ms: int = 0
     """The time that the follower's disk currently takes for a save."""
-    low_on_disk: bool = False
+    lacks_room: bool = False
     has_readers: bool = False
     """Whether clients read from the follower, so that it needs new entries without delay."""
 

@@ -13,6 +13,9 @@ current role, which is a `Follower`, a `Candidate` or a `Leader`:
 A candidate that loses, a leader without a quorum, and any node that sees a higher term become
 followers.
 
+Other packages may read a node's fields, but change it only through its inputs. The methods from
+"Role transitions" on are for the roles. `tools/check_raft_boundary.py` enforces both rules.
+
 The caller passes the current time, in milliseconds of a monotonic clock, with each input that needs
 it. The caller also supplies the random number generator.
 """
@@ -70,29 +73,6 @@ class Node:
 
     role: Follower | Candidate | Leader
 
-    is_leaving = False
-    """Whether the process is shutting down. A stopping node should not lead or be promoted."""
-    is_stuck = False
-    """Whether the state machine can't apply entries until it is repaired.
-
-    A stuck node votes and stores entries. It campaigns only if `is_needed` is set, and it transfers
-    leadership as soon as another voter is fit to lead.
-    """
-    is_needed = False
-    """Whether a stuck node may campaign, until it next hears from a leader.
-
-    A candidate can't get the vote of a stuck node whose log is more up to date. The stuck node must
-    then lead for long enough to replicate that log. A repair can also need a leader.
-    """
-    is_vacuuming = False
-    """Whether the state machine is being compacted, and applies no entries meanwhile."""
-    low_on_disk = False
-    """Whether this node's disk is almost full."""
-    awaits_file = False
-    """Whether the state machine is waiting for the database file of a committed restore."""
-    has_apply_backlog = False
-    """Whether the unapplied entries in memory exceed the configured limits."""
-
     def __init__(
         self,
         config: Config,
@@ -118,7 +98,7 @@ class Node:
         self._readers_until = now
         self.has_ready = True
         """Whether `ready()` may return work."""
-        self.role_is_new = True
+        self._role_is_new = True
         """Whether the role, term or leader may have changed since the last `Ready.role_change`."""
         self.term = state.term
         self.vote = state.vote
@@ -142,8 +122,25 @@ class Node:
         """The commit index in the latest append, which may be far beyond this node's log."""
         self.handed_over_term = 0
         """The term in which this leader has told a successor to take over, unless that failed."""
+        self._reported = Impairment.NONE
+        self.is_stuck = False
+        """Whether the state machine can't apply entries until it is repaired.
+
+        A stuck node votes and stores entries. It campaigns only if `is_needed` is set, and it
+        transfers leadership as soon as another voter is fit to lead.
+        """
+        self.is_needed = False
+        """Whether a stuck node may campaign, until it next hears from a leader.
+
+        A candidate can't get the vote of a stuck node whose log is more up to date. The stuck node
+        must then lead for long enough to replicate that log. A repair can also need a leader.
+        """
+        self.lacks_room = False
+        """Whether this node has little room left for entries."""
+        self.has_apply_backlog = False
+        """Whether the unapplied entries in memory exceed the configured limits."""
         self.disk = DiskMonitor(config, now)
-        self.lag = LagMonitor(config, is_restarted=self.log.last.index > 1)
+        self._lag = LagMonitor(config, is_restarted=self.log.last.index > 1)
         self.max_leases: dict[NodeId, int] = {}
         """The maximum lease duration in milliseconds that each peer honors, by node ID."""
         self.installing: SnapshotMeta | None = None
@@ -151,12 +148,12 @@ class Node:
 
         No entries are appended or applied during the installation.
         """
-        self.to_install: SnapshotMeta | None = None
+        self._to_install: SnapshotMeta | None = None
         self.read_requests = ReadIndexRequests(first_round=random_below(1 << 40))
         self.queue = MessageQueue()
         self.saves = PendingSaves(unsaved_first=log.last.index + 1)
-        self.reads: list[ReadGranted] = []
-        self.reads_rejected: list[int] = []
+        self._reads: list[ReadGranted] = []
+        self._reads_rejected: list[int] = []
         self.snapshots_needed: list[NodeId] = []
         """The peers that need a snapshot, to be reported in the next `Ready`."""
         self._find_memberships()
@@ -181,12 +178,12 @@ class Node:
             )
             self.history.append(chunk)
             first = chunk[-1].index + 1
-        self.update_memberships()
+        self._update_memberships()
 
     @property
-    def disks_are_full(self) -> bool:
-        """Whether this node is the leader and a quorum lacks the disk space for more entries."""
-        return isinstance(self.role, Leader) and self.role.disks_are_full
+    def quorum_lacks_room(self) -> bool:
+        """Whether this node is the leader, and too few voters have room for more entries."""
+        return isinstance(self.role, Leader) and self.role.quorum_lacks_room
 
     @property
     def has_stuck_peer(self) -> bool:
@@ -205,6 +202,20 @@ class Node:
         A new leader cannot serve reads or change the membership until such an entry commits.
         """
         return isinstance(self.role, Leader) and self.role.committed_in_term
+
+    @property
+    def impairment(self) -> Impairment:
+        """The reason why this node can't serve clients now, which is false if it can."""
+        if self.is_stuck:
+            return Impairment.STUCK
+        if self.disk.is_hung:
+            return Impairment.HUNG_DISK
+        if self._reported is Impairment.PAUSED:
+            return Impairment.PAUSED
+        if self.disk.is_slow:
+            return Impairment.SLOW_DISK
+        is_late = self._lag.is_behind and self.log.applied < self.role.due_index
+        return Impairment.BEHIND if is_late or self.installing is not None else self._reported
 
     def status(self) -> Status:
         leading = self.role if isinstance(self.role, Leader) else None
@@ -268,7 +279,7 @@ class Node:
             self.send(source, Removed(self.term))
         elif isinstance(message, Removed):
             if source in self.membership.members:
-                self.removed = self.has_ready = self.role_is_new = True
+                self.removed = self.has_ready = self._role_is_new = True
                 if not isinstance(self.role, Follower):
                     self.become_follower(self.term)
         elif isinstance(message, VoteRequest):
@@ -357,7 +368,7 @@ class Node:
             self.log.stored = stored
             if self.log.committed > self.applying_index:
                 self.has_ready = True
-        if self.to_install is not None:
+        if self._to_install is not None:
             self.has_ready = True
         released = self.queue.release(number, self.term) if self.queue.held else []
         self.role.stored()
@@ -368,7 +379,7 @@ class Node:
         assert index <= self.applying_index, f"entry {index} was not returned in Ready.committed"
         if index <= self.log.applied:
             return
-        if self.lag.is_behind:
+        if self._lag.is_behind:
             self.tick_at = self.now  # Catching up may bring the election deadline forward.
         self.log.applied = index
 
@@ -394,7 +405,7 @@ class Node:
         self.applying_index = snapshot.last.index
         self.saves.reset_log(snapshot.last)
         self.queue.drop_acknowledgments()
-        self.update_memberships()
+        self._update_memberships()
         if isinstance(self.role, Follower) and self.leader:
             self.role.verified = snapshot.last.index
             accepted = AppendAccepted(self.term, match=snapshot.last.index, read_sequence=0)
@@ -405,8 +416,21 @@ class Node:
 
         The leader will resend it.
         """
-        self.installing = self.to_install = None
+        self.installing = self._to_install = None
         self.has_ready = True
+
+    def report_condition(self, impairment: Impairment, *, lacks_room: bool = False) -> None:
+        """Replace what the caller has reported about this node.
+
+        `impairment` is the caller's reason why the node can't serve, if any. The core adds its own
+        measurements. `lacks_room` means that the node has little room left for entries.
+        """
+        self._reported, self.lacks_room = impairment, lacks_room
+        self.is_stuck = impairment is Impairment.STUCK
+
+    def allow_campaign(self) -> None:
+        """Let this node campaign even if it is stuck, until it next hears from a leader."""
+        self.is_needed = True
 
     def check_fitness(self, now: int, *, is_busy: bool = False) -> None:
         """Update `impairment`. The caller must call this method periodically.
@@ -416,9 +440,9 @@ class Node:
         """
         self.now = now = max(self.now, now)
         config, disk, saves = self.config, self.disk, self.saves
-        others_ms, was_late = self.role.others_disk_ms, self.lag.is_behind or disk.is_slow
-        if self.lag.has_begun or self.leader != NO_NODE:  # Only a leader knows what is due.
-            self.lag.check(now, applied=self.log.applied, due=self.role.due_index)
+        others_ms, was_late = self.role.others_disk_ms, self._lag.is_behind or disk.is_slow
+        if self._lag.has_begun or self.leader != NO_NODE:  # Only a leader knows what is due.
+            self._lag.check(now, applied=self.log.applied, due=self.role.due_index)
         disk.check(now, saving_ms=saves.age_ms(now), others_ms=others_ms, is_busy=is_busy)
         # If the leader's disk is slow, the leader needs a current figure to compare it with.
         leader_ms = 0 if isinstance(self.role, Leader) else others_ms or 0
@@ -445,6 +469,15 @@ class Node:
         )
         if self.has_apply_backlog and not isinstance(self.role, Leader):
             log.release_stored()
+
+    def commit(self, index: int) -> None:
+        """Advance the commit index to `index`, which is known to be committed."""
+        if index > self.log.committed:
+            assert index <= self.log.last.index, "cannot commit beyond the end of the log"
+            self.log.committed = index
+            self.has_ready = True
+            if self.committed_membership is not self.membership:
+                self._update_memberships()
 
     def compact(self, upto: int) -> None:
         """Discard the entries up to `upto`, which must be durable in the state machine."""
@@ -520,20 +553,20 @@ class Node:
         # The term must be durable before a snapshot from that term is installed. The journal must
         # also have been reset to the previous snapshot, because the install marker that recovery
         # relies on records only the latest snapshot.
-        if self.to_install is not None and self.state_is_durable() and saves.reset_is_durable:
-            install, self.to_install = self.to_install, None
+        if self._to_install is not None and self.state_is_durable() and saves.reset_is_durable:
+            install, self._to_install = self._to_install, None
         upto = min(log.committed, log.stored) if self.installing is None else 0
         committed: Sequence[Entry] = ()
         if take_committed and upto > self.applying_index:
             committed = self._take_committed(upto)
-        reads, rejected, snapshots = self.reads, self.reads_rejected, self.snapshots_needed
+        reads, rejected, snapshots = self._reads, self._reads_rejected, self.snapshots_needed
         if reads:
-            self.reads = []
+            self._reads = []
         if rejected:
-            self.reads_rejected = []
+            self._reads_rejected = []
         if snapshots:
             self.snapshots_needed = []
-        change = self._take_role_change() if self.role_is_new else None
+        change = self._take_role_change() if self._role_is_new else None
         self.has_ready = self.applying_index < upto or (is_unsaved and save is None)
         return Ready(messages, save, install, committed, reads, rejected, snapshots, change)
 
@@ -548,7 +581,7 @@ class Node:
         return entries
 
     def _take_role_change(self) -> RoleChange | None:
-        self.role_is_new = False
+        self._role_is_new = False
         change = RoleChange(self._role_name(), self.term, self.leader)
         if change == self._announced:
             return None
@@ -561,7 +594,7 @@ class Node:
         assert term >= self.term, "term must not decrease"
         self.reject_reads(self.role.open_reads())
         if term > self.term:
-            self.set_state(term, NO_NODE)
+            self._set_state(term, NO_NODE)
         self.down_leader = NO_NODE
         self.snapshots_needed = []  # Only the current leader may send snapshots.
         self.set_leader(leader)
@@ -573,7 +606,7 @@ class Node:
         assert not isinstance(self.role, Leader), "a leader cannot campaign"
         self.reject_reads(self.role.open_reads())
         if not pre:
-            self.set_state(self.term + 1, self.id)
+            self._set_state(self.term + 1, self.id)
         self.set_leader(NO_NODE)
         self.role = Candidate(self, pre=pre, forced=forced)
         self.role.begin()
@@ -589,14 +622,14 @@ class Node:
 
     def set_leader(self, leader: NodeId) -> None:
         self.leader, self.batch_until = leader, self.now
-        self.has_ready = self.role_is_new = True
+        self.has_ready = self._role_is_new = True
 
-    def set_state(self, term: int, vote: NodeId) -> None:
+    def _set_state(self, term: int, vote: NodeId) -> None:
         """Set the term and vote. Messages that depend on them are held until the next save."""
         assert (term, bool(vote)) >= (self.term, bool(self.vote)), "a vote cannot be withdrawn"
         self.term, self.vote = term, vote
         self.saves.state_changed()
-        self.has_ready = self.role_is_new = True
+        self.has_ready = self._role_is_new = True
 
     @property
     def promotable(self) -> bool:
@@ -611,22 +644,6 @@ class Node:
         voter = any(m.is_voter(self.id) for m in self.history.since(self.log.committed))
         able = self.installing is None and not self.disk.is_hung
         return voter and able and not self.removed and (self.is_needed or not self.is_stuck)
-
-    @property
-    def impairment(self) -> Impairment:
-        """The reason why this node can't serve clients now, which is false if it can."""
-        if self.is_stuck:
-            return Impairment.STUCK
-        if self.disk.is_hung:
-            return Impairment.HUNG_DISK
-        if self.is_vacuuming:
-            return Impairment.VACUUM
-        if self.disk.is_slow:
-            return Impairment.SLOW_DISK
-        is_late = self.lag.is_behind and self.log.applied < self.role.due_index
-        if is_late or self.awaits_file or self.installing is not None:
-            return Impairment.BEHIND
-        return Impairment.STOPPING if self.is_leaving else Impairment.NONE
 
     # Vote requests, which are handled the same way in every role.
 
@@ -644,7 +661,7 @@ class Node:
             self.role.replace_candidate(source)  # Only a pre-vote leaves the term unchanged.
         if granted and not request.pre:
             if self.vote != source:
-                self.set_state(self.term, source)
+                self._set_state(self.term, source)
             assert not isinstance(self.role, Leader), "a leader cannot vote for another node"
             self.role.voted()
         # A rejection carries this node's term, so that a stale candidate catches up. A pre-vote is
@@ -700,13 +717,13 @@ class Node:
     def grant_reads(self, requests: list[int], read_index: int) -> None:
         """Report in the next `Ready` that `requests` may be served once `read_index` is applied."""
         for request in requests:
-            self.reads.append(ReadGranted(request, read_index))
+            self._reads.append(ReadGranted(request, read_index))
             self.has_ready = True
 
     def reject_reads(self, requests: list[int]) -> None:
         """Report in the next `Ready` that no leader can confirm the reads in `requests`."""
         if requests:
-            self.reads_rejected += requests
+            self._reads_rejected += requests
             self.has_ready = True
 
     # The log.
@@ -716,7 +733,7 @@ class Node:
         if self.log.append(entries):
             self.history.release(self.log.applied)
             self.history.append(entries)
-            self.update_memberships()
+            self._update_memberships()
         self.saves.pending_save = self.saves.issued + 1
         self.has_ready = True
 
@@ -725,28 +742,19 @@ class Node:
         self.log.truncate(first)
         self.history.truncate(first)
         self.saves.truncated(first)
-        self.update_memberships()
+        self._update_memberships()
 
-    def commit(self, index: int) -> None:
-        """Advance the commit index to `index`."""
-        if index > self.log.committed:
-            assert index <= self.log.last.index, "cannot commit beyond the end of the log"
-            self.log.committed = index
-            self.has_ready = True
-            if self.committed_membership is not self.membership:
-                self.update_memberships()
-
-    def update_memberships(self) -> None:
+    def _update_memberships(self) -> None:
         """Recompute the current and committed memberships after the log has changed."""
         self.membership = self.history.current
         self.committed_membership = self.history.at(self.log.committed)
         if self.id in self.committed_membership.removed:
             self.removed = True
-        self.has_ready = self.role_is_new = True
+        self.has_ready = self._role_is_new = True
 
     def start_install(self, snapshot: SnapshotMeta) -> None:
         """Ask the caller to replace the state machine with a received snapshot."""
-        self.installing = self.to_install = snapshot
+        self.installing = self._to_install = snapshot
         self.has_ready = True
 
 

@@ -86,7 +86,7 @@ class Progress(Struct):
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     impairment: Impairment = Impairment.NONE
     disk_ms: int = 0
-    low_on_disk: bool = False
+    lacks_room: bool = False
     has_readers: bool = False
     is_spare: bool = False
     """Whether the latest commit happened without this peer's acknowledgment."""

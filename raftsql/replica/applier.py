@@ -16,6 +16,7 @@ from functools import partial
 from msgspec import Struct
 
 from raftsql.raft.messages import Entry, SnapshotMeta
+from raftsql.replica.condition import Limitation
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.compaction import Checkpoints
 from raftsql.replica.files.install import DatabaseInstaller
@@ -118,7 +119,8 @@ class Applier:
     @property
     def running_seconds(self) -> float:
         """Seconds since the current batch started to be applied, or 0 if no batch is running."""
-        if self._running is None or self._replica.suspended or self._replica.node.is_vacuuming:
+        replica = self._replica
+        if self._running is None or replica.suspended or Limitation.VACUUMING in replica.condition:
             return 0.0
         return time.monotonic() - self._running.started
 

@@ -137,9 +137,10 @@ class ReplicaLoop:
         self.checkpoints = Checkpoints(stores, database, self.fail)
         self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
         self.installer = DatabaseInstaller(
-            stores, node, database, self.checkpoints, fetch=self._fetch_restore, fail=self.fail
-        )
-        self.disk_space: DiskSpace = DiskSpace(stores.database, node)
+            stores, node, replica.condition, database, self.checkpoints,
+            fetch=self._fetch_restore, fail=self.fail,
+        )  # fmt: skip
+        self.disk_space: DiskSpace = DiskSpace(stores.database, node, replica.condition)
         self.watch_disk = self.disk_space.watch
         self.applier = Applier(
             replica,
@@ -174,7 +175,7 @@ class ReplicaLoop:
         self._awake = False
         self._after_turn: list[Callable[[], None]] | None = None
         self._tick_timer: asyncio.TimerHandle | None = None
-        self._tick_at = 0
+        self._tick_at = 0.0
         """The time at which the tick timer fires."""
 
     def start(self) -> None:
@@ -245,10 +246,7 @@ class ReplicaLoop:
     def _advance(self) -> None:
         node, now = self.node, _clock_ns() // 1_000_000
         try:
-            if now >= node.tick_at:
-                node.tick(now)
-            elif now > node.now:
-                node.now = now
+            node.tick(now)
             self.replica.advance()
             uncommitted = self.node_metrics.uncommitted
             if uncommitted and uncommitted[0][0] <= node.log.committed:
@@ -263,11 +261,12 @@ class ReplicaLoop:
         if self.watches.waiting:
             self.watches.applied()
         # Don't reschedule for a later deadline. An early timer only costs one extra turn.
-        if self._tick_timer is None or node.tick_at < self._tick_at:
+        due = min(node.tick_at, self.replica.apply_at)
+        if self._tick_timer is None or due < self._tick_at:
             if self._tick_timer is not None:
                 self._tick_timer.cancel()
-            self._tick_at = node.tick_at
-            seconds = max(0.0, (node.tick_at - now) / 1000)
+            self._tick_at = due
+            seconds = max(0.0, (due - now) / 1000)
             self._tick_timer = self.loop.call_later(seconds, self._tick)
 
     def _tick(self) -> None:

@@ -10,6 +10,7 @@ the simulator in tests.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
@@ -19,6 +20,7 @@ from raftsql.raft.membership import Change, InvalidMembershipChange
 from raftsql.raft.messages import NO_NODE, Entry, Envelope, NodeId, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, Save
+from raftsql.replica.condition import Condition, Limitation, describe_impairment
 from raftsql.replica.health import Health
 from raftsql.replica.requests import (
     PendingReads,
@@ -102,6 +104,7 @@ class Replica:
     def __init__(self, node: Node, io: ReplicaIO) -> None:
         self.node = node
         self.io = io
+        self.condition = Condition(node)
         self.writes = PendingWrites()
         self.reads = PendingReads(node, io.query, io.now_ms)
         lock = self.lock = WriteLock()
@@ -112,11 +115,13 @@ class Replica:
             node, io, lock, proposer, commits, ConcurrencyStats(), self.read, io.query
         )
         self.scheduler = TransactionScheduler(context, self.writes, self._unavailable)
-        self.vacuum = LocalVacuum(node, io, lock, proposer, io.vacuum)
+        self.vacuum = LocalVacuum(node, self.condition, io, lock, proposer, io.vacuum)
         self._saving = False
         self._applying = False
         self._applied_at = 0
         """The time at which entries were last submitted to the database."""
+        self.apply_at = math.inf
+        """The time by which `advance` must be called again, because it has deferred an apply."""
         self.changes: list[tuple[int, int, Callable[[RequestError | None], None]]] = []
         """The index, term and callback of each pending membership change."""
         self.known_leader = NO_NODE
@@ -200,6 +205,7 @@ class Replica:
 
     def advance(self) -> None:
         """Do all work that is possible without waiting."""
+        self.apply_at = math.inf
         while self.has_work and self._round():
             pass
 
@@ -276,7 +282,7 @@ class Replica:
             return False  # A local read or write may be waiting for these entries.
         due = self._applied_at + (READER_APPLY_MS if node.has_readers else FOLLOWER_APPLY_MS)
         if node.now < due:
-            node.tick_at = min(node.tick_at, due)
+            self.apply_at = due
         return node.now < due
 
     # I/O callbacks.
@@ -368,7 +374,7 @@ class Replica:
         if self.suspended:
             self.reads.stop(self.suspended)
         elif self.reads.waiting and self.defers_to_leader:
-            self.reads.reject_forwardable(f"this node {self.node.impairment.description}")
+            self.reads.reject_forwardable(f"this node {describe_impairment(self.node.impairment)}")
         self.scheduler.expire(now)
         self._recheck_lock()
 
@@ -378,7 +384,7 @@ class Replica:
         The node continues to vote and to store entries.
         """
         self.suspended, self.health, self._applying = reason, health, True
-        self.node.is_stuck = health is not Health.REOPENING
+        self.condition.set(Limitation.NEEDS_REPAIR, health is not Health.REOPENING)
         self.vacuum.abort()
         self.scheduler.reset(reason)
         self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(NO_NODE))
@@ -391,7 +397,7 @@ class Replica:
         Entries that the repaired database already contains are skipped.
         """
         self.suspended, self.health, self._applying = "", Health.HEALTHY, False
-        self.node.is_stuck = False
+        self.condition.set(Limitation.NEEDS_REPAIR, False)
         self.node.apply_again(after=self.io.machine.received.index)
 
     def stop(self) -> None:

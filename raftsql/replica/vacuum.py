@@ -18,6 +18,7 @@ import apsw
 
 from raftsql.raft.messages import Impairment
 from raftsql.raft.node import Node
+from raftsql.replica.condition import Condition, Limitation, describe_impairment
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
@@ -66,13 +67,14 @@ class LocalVacuum:
     def __init__(
         self,
         node: Node,
+        condition: Condition,
         io: WriterIO,
         lock: WriteLock,
         proposer: Proposer,
         vacuum: Callable[[], Failed | None],
     ) -> None:
         self._node, self._io, self._lock, self._proposer = node, io, lock, proposer
-        self._vacuum = vacuum
+        self._condition, self._vacuum = condition, vacuum
         self._work = _Work.NONE
         self._index = node.log.applied
         """This node has had its turn in all VACUUMs up to this index."""
@@ -94,12 +96,12 @@ class LocalVacuum:
             self._wait_deadline = max(self._wait_deadline, node.now + MAX_WAIT_MS)
         if self._work is not _Work.NONE:
             if node.disk.save_ms > MAX_WAIT_MS:
-                return skipped(Impairment.HUNG_DISK.description)
-            return VacuumStatus(VacuumState.BUSY, Impairment.VACUUM.description)
+                return skipped(describe_impairment(Impairment.HUNG_DISK))
+            return VacuumStatus(VacuumState.BUSY, describe_impairment(Impairment.PAUSED))
         if impairment and impairment.is_temporary and node.now < self._wait_deadline:
-            return VacuumStatus(VacuumState.BUSY, impairment.description)
+            return VacuumStatus(VacuumState.BUSY, describe_impairment(impairment))
         if impairment and index > self._index:
-            self._index, self._outcome = index, skipped(impairment.description)
+            self._index, self._outcome = index, skipped(describe_impairment(impairment))
         return self._outcome if index <= self._index else VacuumStatus(VacuumState.PENDING)
 
     def start(self, index: int, *, leads: bool) -> None:
@@ -111,7 +113,7 @@ class LocalVacuum:
             self._work = _Work.QUEUED
             self._lock.request(self)
         else:
-            self._node.is_vacuuming = True
+            self._condition.set(Limitation.VACUUMING, True)
             self._run()
 
     @property
@@ -143,11 +145,12 @@ class LocalVacuum:
     def abort(self) -> None:
         """Give up, because a repair has discarded the writer thread's jobs."""
         if self._work is not _Work.NONE:
-            self._end(skipped(Impairment.STUCK.description))
+            self._end(skipped(describe_impairment(Impairment.STUCK)))
 
     def _end(self, outcome: VacuumStatus) -> None:
         if self._work is _Work.QUEUED:
             self._lock.withdraw(self)
         elif self._lock.holder is self:
             self._lock.release(self)
-        self._work, self._outcome, self._node.is_vacuuming = _Work.NONE, outcome, False
+        self._work, self._outcome = _Work.NONE, outcome
+        self._condition.set(Limitation.VACUUMING, False)

@@ -29,7 +29,7 @@ VALUES = {
             "forced",
             "granted",
             "lease",
-            "low_on_disk",
+            "lacks_room",
             "has_readers",
         ),
         st.booleans(),

@@ -14,6 +14,7 @@ from raftsql.raft.messages import (
     Envelope,
     Heartbeat,
     HeartbeatResponse,
+    Impairment,
     Position,
     ReadIndexRequest,
     ReadIndexResponse,
@@ -237,19 +238,19 @@ def test_priority_transfer_waits_for_target_to_catch_up() -> None:
 def test_detects_when_quorum_lacks_disk_space() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
-    assert not cluster[1].disks_are_full
-    cluster[2].low_on_disk = True
+    assert not cluster[1].quorum_lacks_room
+    cluster[2].report_condition(Impairment.NONE, lacks_room=True)
     cluster.advance(1000, stabilize=True)
-    assert not cluster[1].disks_are_full
-    cluster[1].low_on_disk = True
-    assert cluster[1].disks_are_full
-    cluster[1].low_on_disk = False
+    assert not cluster[1].quorum_lacks_room
+    cluster[1].report_condition(Impairment.NONE, lacks_room=True)
+    assert cluster[1].quorum_lacks_room
+    cluster[1].report_condition(Impairment.NONE)
     cluster.network.partition(
         3, 1
     )  # An unresponsive node may have stopped because its disk is full.
     cluster.advance(1000, stabilize=True)
-    assert cluster[1].disks_are_full
-    assert not cluster[3].disks_are_full
+    assert cluster[1].quorum_lacks_room
+    assert not cluster[3].quorum_lacks_room
 
 
 @pytest.mark.parametrize("priority", [0, -1])
@@ -356,13 +357,13 @@ def test_rejects_removing_last_caught_up_voter() -> None:
     """The other voters may still need to fetch a restore file from the caught-up voter."""
     cluster = leading(1, 2, 3)
     heartbeat_interval_ms = cluster[1].config.heartbeat_interval_ms
-    cluster[3].awaits_file = True
+    cluster[3].report_condition(Impairment.BEHIND)
     cluster.advance(heartbeat_interval_ms, stabilize=True)
     cluster.do(1, lambda node: node.change(RemoveMember(2)))
     cluster.advance(heartbeat_interval_ms, stabilize=True)
     with pytest.raises(ProposalDropped, match="can serve"):
         cluster[1].change(RemoveMember(1))
-    cluster[3].awaits_file = False
+    cluster[3].report_condition(Impairment.NONE)
     cluster.advance(heartbeat_interval_ms, stabilize=True)
     cluster.do(1, lambda node: node.change(RemoveMember(1)))
     cluster.advance(3 * cluster[1].config.election_timeout_ms, stabilize=True)
@@ -417,11 +418,11 @@ def test_no_priority_transfer_to_node_that_is_shutting_down() -> None:
     for node in (1, 2, 3):
         cluster.start(node)
     cluster.elect(1)
-    cluster[1].is_leaving = True
+    cluster[1].report_condition(Impairment.STOPPING)
     cluster.do(1, lambda node: node.transfer_leadership(2))
     cluster.advance(5000, stabilize=True)
     assert (cluster.leader, cluster[2].term) == (2, 3)
-    cluster[1].is_leaving = False
+    cluster[1].report_condition(Impairment.NONE)
     cluster.advance(5000, stabilize=True)
     assert cluster.leader == 1
 
@@ -465,9 +466,11 @@ def test_limits_unapplied_entries_in_memory() -> None:
     node.limit_memory()
     with pytest.raises(ProposalDropped, match="waiting to be applied"):
         node.propose([b"y"])
-    node.is_stuck = True  # During a repair, only the repair itself proposes commands.
+    node.report_condition(
+        Impairment.STUCK
+    )  # During a repair, only the repair itself proposes commands.
     cluster.propose(1, "repair")
-    node.is_stuck = False
+    node.report_condition(Impairment.NONE)
     cluster.stabilize()
     node.limit_memory()
     node.propose([b"y"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftsql.raft.messages import Impairment
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleName
 from tests.raft.harness import Cluster, voters
 from tests.raft.helpers import bootstrapped, leading
@@ -13,7 +14,8 @@ LONG_MS = 8_000
 
 def with_stuck_followers() -> Cluster:
     cluster = leading(1, 2, 3)
-    cluster[2].is_stuck = cluster[3].is_stuck = True
+    cluster[2].report_condition(Impairment.STUCK)
+    cluster[3].report_condition(Impairment.STUCK)
     cluster.advance(200, stabilize=True)
     return cluster
 
@@ -35,7 +37,7 @@ def test_stuck_nodes_campaign_only_if_they_are_needed() -> None:
     cluster.crash(1)
     cluster.advance(LONG_MS, stabilize=True)
     assert cluster[2].term == cluster[3].term == term
-    cluster[2].is_needed = True
+    cluster[2].allow_campaign()
     cluster.advance(LONG_MS, stabilize=True)
     assert cluster[2].status().role is RoleName.LEADER
 
@@ -54,14 +56,15 @@ def test_healthy_node_with_a_shorter_log_becomes_the_leader() -> None:
 
 def test_stuck_leader_transfers_leadership_to_a_healthy_voter() -> None:
     cluster = leading(1, 2, 3)
-    cluster[1].is_stuck = cluster[2].is_stuck = True
+    cluster[1].report_condition(Impairment.STUCK)
+    cluster[2].report_condition(Impairment.STUCK)
     cluster.advance(LONG_MS, stabilize=True)
     assert cluster.leader == 3
 
 
 def test_transfer_ends_when_its_target_gets_stuck() -> None:
     cluster = leading(1, 2, 3)
-    cluster[2].is_stuck = True
+    cluster[2].report_condition(Impairment.STUCK)
     cluster.do(1, lambda raft: raft.transfer_leadership(2))
     cluster.advance(200, stabilize=True)
     assert (cluster.leader, cluster[1].status().transferring_to) == (1, 0)

@@ -7,11 +7,12 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from unittest.mock import Mock
 
 import apsw
 import pytest
 
+from raftsql.replica.condition import Condition
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.requests import StatementLimits
@@ -67,8 +68,8 @@ def test_running_write_must_leave_the_reserve(
     disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
-    node: Any = SimpleNamespace(low_on_disk=False, disks_are_full=False)
-    space = DiskSpace(tmp_path / "db", node)
+    node = Mock(quorum_lacks_room=False)
+    space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = 160 * MIB
     space.refresh()
     check = space.watch()
@@ -103,8 +104,8 @@ def test_running_write_must_stay_within_its_databases_share(
     disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB + for_journals)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
-    node: Any = SimpleNamespace(low_on_disk=False, disks_are_full=False)
-    space = DiskSpace(tmp_path / "db", node)
+    node = Mock(quorum_lacks_room=False)
+    space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes, space.shares = 160 * MIB, 4
     space.refresh()
     check = space.watch()

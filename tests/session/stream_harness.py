@@ -49,7 +49,7 @@ class FakeReplicaLoop:
         self.timeout_policy = TimeoutPolicy()
         self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
-        self.disk_space = DiskSpace(path, self.node)
+        self.disk_space = DiskSpace(path, self.node, self.replica.condition)
         self.disk_space.refresh()
 
     def now_ms(self) -> int:

@@ -565,7 +565,7 @@ def membership_on_commit() -> list[Patch]:
             )
             self.history.append(committed)
             first = committed[-1].index + 1
-            self.update_memberships()
+            self._update_memberships()
             if isinstance(self.role, Leader):
                 self.role._track(self.membership)
 

@@ -28,6 +28,7 @@ from typing import Final
 from raftsql.engine.errors import disk_full
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.node import Node
+from raftsql.replica.condition import Condition, Limitation
 from raftsql.sql.commands import Failed
 from raftsql.storage import journal
 
@@ -49,10 +50,11 @@ With a divisor of 16, the log keeps 1/16 of the reserve. DELETE and DROP may use
 class DiskSpace:
     """Measures this node's free disk space, and decides whether a write may proceed."""
 
-    def __init__(self, database: Path, node: Node) -> None:
+    def __init__(self, database: Path, node: Node, condition: Condition) -> None:
         """Create a monitor for the disk that holds `database`."""
         self._database = database
         self._node = node
+        self._condition = condition
         self.min_free_bytes = 0
         """The configured amount of disk space to keep free (the reserve), in bytes."""
         self.shares = 1
@@ -81,14 +83,14 @@ class DiskSpace:
         """Measure the free space, and update the low-disk flag that is sent to the leader."""
         self._measure()
         is_low = self.free_bytes < self.reserve_bytes
-        if is_low and not self._node.low_on_disk:
+        if is_low and Limitation.LOW_ON_DISK not in self._condition:
             log.warning(
                 "the disk of %s is almost full: %d MiB are free. Writes are rejected when most"
                 " nodes have less than min_free_bytes. Free some disk space",
                 self._database.parent, self.free_bytes >> 20,
             )  # fmt: skip
-        self._node.low_on_disk = is_low
-        self.cluster_is_low = self._node.disks_are_full
+        self._condition.set(Limitation.LOW_ON_DISK, is_low)
+        self.cluster_is_low = self._node.quorum_lacks_room
 
     def rejection(self) -> Failed | None:
         """Return an error if there is too little disk space for a write that frees none."""

@@ -26,6 +26,7 @@ from raftsql.engine.files.snapshot import Disk, copy
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry, Position, SnapshotMeta
 from raftsql.raft.node import Node
+from raftsql.replica.condition import Condition, Limitation
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.background_jobs import BackgroundJobs, Checksums
 from raftsql.replica.files.compaction import Checkpoints
@@ -79,6 +80,7 @@ class DatabaseInstaller:
         self,
         stores: Stores,
         node: Node,
+        condition: Condition,
         database: SerialExecutor,
         checkpoints: Checkpoints,
         *,
@@ -94,6 +96,7 @@ class DatabaseInstaller:
         self._fetch_file = fetch
         self._stores = stores
         self._node = node
+        self._condition = condition
         self._database = database
         self._checkpoints = checkpoints
         self._fail = fail
@@ -121,7 +124,8 @@ class DatabaseInstaller:
             free(sibling_path(self._stores.database, leftover))
 
     def _wait_for(self, what: str) -> None:
-        self.waiting_for, self._node.awaits_file = what, bool(what)
+        self.waiting_for = what
+        self._condition.set(Limitation.AWAITS_FILE, bool(what))
 
     # VERIFY.
 

@@ -10,6 +10,7 @@ from typing import Final
 from raftsql.raft.membership import Change, Membership
 from raftsql.raft.messages import NO_NODE, Impairment, NodeId
 from raftsql.raft.ready import DropReason, ProposalDropped
+from raftsql.replica.condition import Limitation, describe_impairment
 from raftsql.replica.interface.proposals import Proposals
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import RequestError
@@ -146,7 +147,7 @@ class RaftGroup:
                 reasons.append(f"node {peer} is not responding")
             else:
                 impairment = status.impairment or Impairment.BEHIND
-                reasons.append(f"node {peer} {impairment.description}")
+                reasons.append(f"node {peer} {describe_impairment(impairment)}")
                 may_recover |= impairment.is_temporary
         return ", and ".join(reasons) or "there is no other voter", may_recover
 
@@ -187,7 +188,7 @@ class RaftGroup:
 
     def announce_shutdown(self) -> None:
         """Report this node as not ready, and keep its priority from winning it the leadership."""
-        self._node.is_leaving = True
+        self._replica.condition.set(Limitation.STOPPING, True)
 
     # Members.
 

@@ -87,7 +87,7 @@ class Repairs:
 
     def allow_election(self) -> None:
         """Let this node campaign even if it is stuck, until the cluster has a leader."""
-        self._loop.node.is_needed = True
+        self._loop.node.allow_campaign()
 
     async def keep_data(self, node: NodeId) -> int:
         """On the leader, commit the choice to keep the data of `node`, and return its log index.

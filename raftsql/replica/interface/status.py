@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from raftsql.raft.messages import NO_NODE, Impairment
 from raftsql.raft.ready import RoleName, Status
+from raftsql.replica.condition import Limitation, describe_impairment
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import user_of
 
@@ -185,7 +186,7 @@ def measure(loop: ReplicaLoop) -> dict[str, Any]:
     node_metrics, scheduler = loop.node_metrics, loop.replica.scheduler
     impairment = loop.node.impairment
     return {
-        "impaired": {each.name.lower(): each is impairment for each in Impairment if each},
+        "impaired": {_reason(each): each is impairment for each in Impairment if each},
         "raft_log_compactions": loop.log_compaction.compactions,
         "read_workers": loop.read_executor.pool.workers,
         "read_worker_failures": loop.read_executor.pool.kills,
@@ -213,21 +214,26 @@ def measure(loop: ReplicaLoop) -> dict[str, Any]:
     }
 
 
+def _reason(impairment: Impairment) -> str:
+    return "vacuum" if impairment is Impairment.PAUSED else impairment.name.lower()
+
+
 def unready_reason(loop: ReplicaLoop, awaited: str) -> str:
     """Return why the node can't serve, with the details that an operator needs, or ""."""
     node, impairment = loop.node, loop.node.impairment
-    if node.is_leaving:
+    if Limitation.STOPPING in loop.replica.condition:
         return "the node is stopping" + (f", and is waiting for {awaited}" if awaited else "")
     if node.removed:
         return "the node was removed from the cluster"
     if loop.repair.reason:
         return loop.repair.reason
     if impairment in (Impairment.HUNG_DISK, Impairment.SLOW_DISK):
-        return f"the node {impairment.description}; its latest save took {node.disk.save_ms} ms"
+        problem = describe_impairment(impairment)
+        return f"the node {problem}; its latest save took {node.disk.save_ms} ms"
     if node.leader == NO_NODE:
         return "no leader is known"
     if node.installing is not None:
         return "a snapshot is being installed"
     if loop.installer.waiting_for:
         return f"the database is waiting for {loop.installer.waiting_for}"
-    return f"the node {impairment.description}" if impairment else ""
+    return f"the node {describe_impairment(impairment)}" if impairment else ""

@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from raftsql.raft.messages import NO_NODE, Impairment, NodeId
 from raftsql.raft.ready import ProposalDropped
+from raftsql.replica.condition import describe_impairment
 from raftsql.replica.interface.group import RaftGroup, TransferFailed
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import RequestError, not_leader
@@ -132,7 +133,7 @@ class Vacuums:
                 return None
             statuses[me] = outcome
         elif pending:
-            round_.progress = f"node {pending[0]} {Impairment.VACUUM.description}"
+            round_.progress = f"node {pending[0]} {describe_impairment(Impairment.PAUSED)}"
             round_.turn = pending[0]
             await self._ask(pending[0], index, term, start=True)
             return None
@@ -154,8 +155,8 @@ class Vacuums:
             if (status := await files.vacuum(node, index, term, start=start)) is not None:
                 return status
             peer = self._loop.node.status().peers.get(node)
-            if peer is not None and peer.impairment is Impairment.VACUUM:
-                return VacuumStatus(VacuumState.BUSY, peer.impairment.description)
+            if peer is not None and peer.impairment is Impairment.PAUSED:
+                return VacuumStatus(VacuumState.BUSY, describe_impairment(peer.impairment))
         return _SILENT
 
     async def _hand_over(self, round_: _Round) -> VacuumStatus | None:

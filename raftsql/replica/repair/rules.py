@@ -250,7 +250,7 @@ class Repair:
             return self._follow_majority(peers, applied + 1, now_ms)
         if choice.node != self._node.id:
             if any(p.node == choice.node and p.committed < choice.index for p in statuses):
-                self._node.is_needed = True  # Only a leader can tell that node about the choice.
+                self._node.allow_campaign()  # Only a leader can tell that node about the choice.
             return self.wait_for(f"node {choice.node} has not applied entry {choice.index} yet")
         if choice.index == self._record.keep_until:
             return self.wait_for("the entry fails even without a comparison. Run `raftsql repair`")

@@ -140,10 +140,10 @@ def test_campaigns_only_if_chosen_node_does_not_know_the_choice(
     committed: int, is_needed: bool
 ) -> None:
     stuck = Subject().get_stuck()
-    stuck.node.is_needed = False
+    stuck.node.allow_campaign.reset_mock()
     stuck.commit(CommandKind.KEEP_DATA, 2)
     assert stuck.next_action(Status(2, 5, STUCK, committed=committed)) == BLOCKED
-    assert stuck.node.is_needed is is_needed
+    assert stuck.node.allow_campaign.called is is_needed
 
 
 def test_follows_choice_that_is_not_in_its_log() -> None:

@@ -206,7 +206,7 @@ class Process:
             if Turn.BATCH in (earlier.turn, later.turn):
                 self.sim.mixed_commits[later.proposal.term, later.last] = later.turn
         self._timer += 1
-        wait_us = self.clock.wait_us(self.node.tick_at)
+        wait_us = self.clock.wait_us(int(min(self.node.tick_at, self.replica.apply_at)))
         self.sim.timeline.after(wait_us, self._wake, self.incarnation, self._timer)
 
     def _wake(self, incarnation: int, timer: int) -> None:

@@ -108,7 +108,7 @@ class Operator:
         if leader is None or leader.replica is None:
             for process in running:
                 assert process.node is not None
-                process.node.is_needed = True
+                process.node.allow_campaign()
             return
         base = leader.replica.node.log.base.index
         usable = [

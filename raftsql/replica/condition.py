@@ -1,0 +1,64 @@
+"""What keeps a replica from serving, and how that is expressed to the Raft core and to people."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+from raftsql.raft.messages import Impairment
+from raftsql.raft.node import Node
+
+
+class Limitation(Enum):
+    """A fact about the replica that the Raft core can't measure."""
+
+    NEEDS_REPAIR = auto()
+    VACUUMING = auto()
+    AWAITS_FILE = auto()
+    """The file of a committed restore has not arrived."""
+    STOPPING = auto()
+    LOW_ON_DISK = auto()
+
+
+_IMPAIRMENTS: Final = {
+    Limitation.NEEDS_REPAIR: Impairment.STUCK,
+    Limitation.VACUUMING: Impairment.PAUSED,
+    Limitation.AWAITS_FILE: Impairment.BEHIND,
+    Limitation.STOPPING: Impairment.STOPPING,
+}
+
+_DESCRIPTIONS: Final = {
+    Impairment.NONE: "can serve",
+    Impairment.STUCK: "is waiting for a repair",
+    Impairment.HUNG_DISK: "has a disk that is not responding",
+    Impairment.PAUSED: "is running VACUUM",
+    Impairment.SLOW_DISK: "has a disk that is much slower than the other nodes' disks",
+    Impairment.BEHIND: "is still applying earlier writes",
+    Impairment.STOPPING: "is stopping",
+}
+
+
+def describe_impairment(impairment: Impairment) -> str:
+    """Return the description that follows "the node" or "node 2" in a message."""
+    return _DESCRIPTIONS[impairment]
+
+
+class Condition:
+    """The current limitations of a replica. Each change is reported to the Raft core."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._limitations: set[Limitation] = set()
+
+    def __contains__(self, limitation: Limitation) -> bool:
+        return limitation in self._limitations
+
+    def set(self, limitation: Limitation, applies: bool) -> None:
+        if applies == (limitation in self._limitations):
+            return
+        self._limitations ^= {limitation}
+        impairments = [_IMPAIRMENTS[each] for each in self._limitations if each in _IMPAIRMENTS]
+        self._node.report_condition(
+            min(impairments, default=Impairment.NONE),
+            lacks_room=Limitation.LOW_ON_DISK in self._limitations,
+        )
