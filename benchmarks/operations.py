@@ -84,7 +84,8 @@ def create_database(path: Path, records: int) -> None:
 
 def restore(cluster: raftsql.Cluster, path: Path) -> None:
     """Restore a file, and wait until every node has installed it."""
-    output_of(*raftsql.PROGRAM, "restore", path, "--yes", "--url", raftsql.url_of(*cluster.ports))
+    url = raftsql.url_of(*cluster.ports)
+    output_of(*raftsql.PROGRAM, "restore", path, "--yes", "--foreign", "--url", url)
     _wait_until_applied(cluster, _highest(cluster, "commit_index"))
 
 

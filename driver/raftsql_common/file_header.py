@@ -1,4 +1,4 @@
-"""Reads sizes from the header of a SQLite database file."""
+"""Reads and checks the header of a SQLite database file."""
 
 from __future__ import annotations
 
@@ -24,3 +24,17 @@ def database_bytes(header: bytes) -> int | None:
     if not header.startswith(SQLITE_FILE) or header[24:28] != header[92:96]:
         return None
     return int.from_bytes(header[28:32], "big") * page_size(header) or None
+
+
+def header_problem(header: bytes, size: int | None = None) -> str:
+    """Check a file's header, and its size if known. Return the problem, or "" if there is none."""
+    if len(header) < FILE_HEADER_BYTES or not header.startswith(SQLITE_FILE):
+        return "not an SQLite database"
+    page = page_size(header)
+    if page < 512 or page & (page - 1):
+        return f"invalid page size in the header: {page} bytes"
+    if size is not None and size % page:
+        return "the file is truncated: it ends in the middle of a page"
+    if size is not None and size < (expected := database_bytes(header) or 0):
+        return f"the file is truncated: it has {size // page} of {expected // page} pages"
+    return ""

@@ -509,6 +509,20 @@ class RepairResponse(_message.Message):
     index: int
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
+class RestoreTargetRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RestoreTargetResponse(_message.Message):
+    __slots__ = ("cluster", "database_id", "has_tables")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_ID_FIELD_NUMBER: _ClassVar[int]
+    HAS_TABLES_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    database_id: str
+    has_tables: bool
+    def __init__(self, cluster: _Optional[str] = ..., database_id: _Optional[str] = ..., has_tables: bool = ...) -> None: ...
+
 class RestorePart(_message.Message):
     __slots__ = ("data", "digest", "last")
     DATA_FIELD_NUMBER: _ClassVar[int]

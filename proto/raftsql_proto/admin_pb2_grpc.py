@@ -106,6 +106,11 @@ class AdminStub(object):
                 request_serializer=raftsql__proto_dot_admin__pb2.RepairRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_admin__pb2.RepairResponse.FromString,
                 _registered_method=True)
+        self.RestoreTarget = channel.unary_unary(
+                '/raftsql.v1.Admin/RestoreTarget',
+                request_serializer=raftsql__proto_dot_admin__pb2.RestoreTargetRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.RestoreTargetResponse.FromString,
+                _registered_method=True)
         self.Restore = channel.stream_stream(
                 '/raftsql.v1.Admin/Restore',
                 request_serializer=raftsql__proto_dot_admin__pb2.RestorePart.SerializeToString,
@@ -229,6 +234,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RestoreTarget(self, request, context):
+        """Describes the database that Restore would replace. Restore itself accepts a file of any origin.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Restore(self, request_iterator, context):
         """Replaces the whole database with the uploaded SQLite file, on all nodes or on none. If the
         connection fails after the last part was sent, the outcome is unknown.
@@ -316,6 +328,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Repair,
                     request_deserializer=raftsql__proto_dot_admin__pb2.RepairRequest.FromString,
                     response_serializer=raftsql__proto_dot_admin__pb2.RepairResponse.SerializeToString,
+            ),
+            'RestoreTarget': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreTarget,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.RestoreTargetRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.RestoreTargetResponse.SerializeToString,
             ),
             'Restore': grpc.stream_stream_rpc_method_handler(
                     servicer.Restore,

@@ -52,7 +52,6 @@ from raftsql.backup.files import (
 from raftsql.backup.signing import SIGNATURE_PATTERN, ArchiveKey, digest_of
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Diverged, StateMachineStopped
-from raftsql.engine.files.restore import header_problem
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
@@ -62,7 +61,7 @@ from raftsql.sql.commands import CommandKind, texts_of, user_of
 from raftsql.storage.segment import KINDS
 from raftsql.util.clock import format_time, keep_utc
 from raftsql.util.threads import call_with_stack
-from raftsql_common.file_header import FILE_HEADER_BYTES
+from raftsql_common.file_header import FILE_HEADER_BYTES, header_problem
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
 
 log = logging.getLogger("raftsql.backup")

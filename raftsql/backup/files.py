@@ -1,4 +1,4 @@
-"""Storage for backup files: destinations, temporary files and compression.
+"""Storage for backup files: destinations and temporary files.
 
 A destination is one of:
 
@@ -7,23 +7,18 @@ A destination is one of:
 
 Credentials for an object store come from the usual sources of its own tools. A file gets its final
 name only when it is complete. New files and directories are readable only by their owner.
-Compression uses gzip, or zstd on Python 3.14 or with `raftsql[zstd]`.
 """
 
 from __future__ import annotations
 
-import gzip
-import importlib
 import os
 import shutil
-import sys
 import tempfile
 import time
-import zlib
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import apsw
@@ -35,6 +30,7 @@ from raftsql.engine.sqlite.bytecode import MAX_INSTRUCTIONS
 from raftsql.engine.sqlite.schema import tables_with_prefix
 from raftsql.storage.files import Files
 from raftsql_common import platform
+from raftsql_common.compression import open_decompressed
 from raftsql_common.tokens import quoted
 
 GET_BYTES: Final = 8 << 20
@@ -47,16 +43,8 @@ ABANDONED_SECONDS: Final = 86_400.0
 """Age in seconds after which a temporary file is assumed to be left by a killed process."""
 
 
-COMPRESSION_METHODS: Final = ("gzip", "zstd")
-GZIP: Final = b"\x1f\x8b"
-ZSTD: Final = b"\x28\xb5\x2f\xfd"
-_ZSTD_MODULE: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
-
-File = AbstractContextManager[Any]
-
-
 class BackupFileError(Exception):
-    """A backup destination or compression method cannot be used."""
+    """A backup destination or manifest cannot be used."""
 
 
 class StoredFile(NamedTuple):
@@ -209,18 +197,6 @@ def temporary_file(directory: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def open_decompressed(path: Path) -> Iterator[tuple[Any, int | None]]:
-    """Open a file, decompressing it if necessary, and yield (reader, size in bytes).
-
-    The size is None if the file is compressed.
-    """
-    with path.open("rb") as file:
-        reader = decompressed(file)
-        with reader or nullcontext(file) as content:
-            yield content, None if reader else path.stat().st_size
-
-
-@contextmanager
 def decompressed_path(path: Path) -> Iterator[Path]:
     """Yield `path` if the file is not compressed, or else a temporary decompressed copy."""
     with open_decompressed(path) as (source, size):
@@ -285,39 +261,3 @@ def publish(file: Path, target: Path) -> None:
         platform.sync(written.fileno())
     file.replace(target)
     Files().sync_directory(target.absolute().parent)
-
-
-def compressed(method: str, out: IO[bytes]) -> File:
-    """Return a writer that compresses into `out`.
-
-    The writer uses the fastest level, because higher levels take much longer and save few bytes.
-    """
-    if method == "gzip":
-        return gzip.GzipFile(fileobj=out, mode="wb", compresslevel=1, filename="", mtime=0)
-    return cast(File, _zstd().ZstdFile(out, "wb", level=1))
-
-
-def decompressed(file: IO[bytes]) -> File | None:
-    """Return a reader that decompresses `file`, or None if the file is not compressed."""
-    start = file.read(len(ZSTD))
-    file.seek(0)
-    if start.startswith(GZIP):
-        return gzip.GzipFile(fileobj=file)
-    if start.startswith(ZSTD):
-        return cast(File, _zstd().ZstdFile(file))
-    return None
-
-
-def decompression_errors() -> tuple[type[Exception], ...]:
-    """Return the exception types that a truncated or corrupted compressed file raises."""
-    module = sys.modules.get(_ZSTD_MODULE)
-    return (EOFError, zlib.error) if module is None else (EOFError, zlib.error, module.ZstdError)
-
-
-def _zstd() -> Any:
-    try:
-        return importlib.import_module(_ZSTD_MODULE)
-    except ImportError as error:
-        raise BackupFileError(
-            "zstd support is not installed: pip install 'raftsql[zstd]', or use --gzip"
-        ) from error

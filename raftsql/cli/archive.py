@@ -34,7 +34,6 @@ from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import Access
 from raftsql.util.clock import format_time
-from raftsql_common.backup_label import Origin
 from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError, Progress
@@ -57,20 +56,35 @@ class Now(int):
     """The time of the argument `now`, in milliseconds since the Unix epoch."""
 
 
+class ArchiveChoice(NamedTuple):
+    """The options that select an archive and unlock it."""
+
+    location: str | None
+    """The archive's directory or URL, or None for the archive of the URL's database."""
+    cluster: str | None
+    identity_files: list[Path]
+    key_file: str | None
+    skip_authentication: bool
+
+    @classmethod
+    def of(cls, options: argparse.Namespace) -> ArchiveChoice:
+        keys = options.identity, options.archive_key_file, options.skip_authentication
+        return cls(options.source, options.cluster, *keys)
+
+
 class OpenArchive(NamedTuple):
     """The archive of one database of one cluster."""
 
     archive: Archive
     location: str
     cluster: str
+    """The ID in the names of the files. For a database other than `main`, it is the database's."""
     key: ArchiveKey | None
     """The key that signed the files, or None with --skip-authentication."""
 
-    def origin_at(self, point: PointInTime) -> Origin:
-        """Describe a point. Only the archive of `main` records the ID of the cluster."""
-        database, _ = _owner_of(self.location)
-        cluster = self.cluster if database == MAIN else ""
-        return Origin(cluster, database, format_time(point.clock_ms))
+    @property
+    def database(self) -> str:
+        return _owner_of(self.location)[0]
 
 
 class Rebuilt(NamedTuple):
@@ -107,7 +121,7 @@ def archive_flags(parser: argparse.ArgumentParser) -> None:
         help="Directory or object store URL of the archive (default: the leader's archive_to)",
     )  # fmt: skip
     parser.add_argument(
-        "--cluster", metavar="ID", help="Cluster that the data must come from, if that is ambiguous"
+        "--cluster", metavar="ID", help="Cluster whose files to read, if the archive has several"
     )
     identity_flag(parser)
     authentication = parser.add_mutually_exclusive_group()
@@ -141,17 +155,17 @@ def parse_time(text: str) -> int:
     return round(at.timestamp() * 1000)
 
 
-def choose_archive(admin: AdminClient, options: argparse.Namespace) -> OpenArchive:
+def choose_archive(admin: AdminClient, choice: ArchiveChoice) -> OpenArchive:
     """Open the archive given with --from, or the database's configured archive by default."""
-    if options.source is not None:
-        return open_archive(options.source, options.cluster, options)
+    if choice.location is not None:
+        return open_archive(choice.location, choice.cluster, choice)
     leader = admin.leader()
     if not leader.get("archive"):
         raise CommandError(
             "the cluster has no archive; set archive_to, or specify an archive with --from"
         )
     location = leader["archive"]["destination"]
-    return open_archive(location, options.cluster or leader["cluster"], options)
+    return open_archive(location, choice.cluster or leader["cluster"], choice)
 
 
 def _owner_of(location: str) -> tuple[str, str | None]:
@@ -174,20 +188,6 @@ def archived_databases(root: str) -> list[Entry]:
     return [Entry(match[1], match[2], slot=0) for match in matches if match]
 
 
-def check_owner(location: str, database: str) -> None:
-    """Raise CommandError unless a location holds the archive of `database`."""
-    owner, _ = _owner_of(location)
-    if owner == database:
-        return
-    problem = f"{location} is the archive of the database {owner}, not of {database}"
-    if owner != MAIN:
-        raise CommandError(f"{problem}; put {owner} in the URL, and omit --all and --only")
-    candidates = [each for each in archived_databases(location) if each.name == database]
-    listing = "".join(f"\n  {location_of(location, each)}" for each in candidates)
-    hint = f", or pass one of these to --from:{listing}" if listing else ""
-    raise CommandError(f"{problem}; add --only {database}{hint}")
-
-
 def list_clusters(location: str) -> dict[str, _Files]:
     """Return the files at a location by cluster ID. They are not authenticated."""
     by_cluster: dict[str, _Files] = {}
@@ -196,27 +196,22 @@ def list_clusters(location: str) -> dict[str, _Files]:
     return by_cluster
 
 
-def open_archive(location: str, cluster: str | None, options: argparse.Namespace) -> OpenArchive:
+def open_archive(location: str, cluster: str | None, choice: ArchiveChoice) -> OpenArchive:
     """Open the archive at a location. `cluster` may be None if only one cluster has files there."""
     database, database_id = _owner_of(location)
-    if database_id and cluster not in (None, database_id):
-        raise CommandError(
-            f"the archive of {database} doesn't record its cluster; omit --cluster, and pass the"
-            f" right `databases/{database}-ID` to --from, or restore with --only {database}"
-        )
-    by_cluster, cluster = list_clusters(location), database_id or cluster
+    by_cluster, cluster = list_clusters(location), cluster or database_id
     if cluster is None and len(by_cluster) == 1:
         (cluster,) = by_cluster
     if cluster in by_cluster:
         found, key = by_cluster[cluster], None
-        if not options.skip_authentication:
-            key = _authenticate(found, options.archive_key_file, database)
-        identities = encryption.read_identities(options.identity)
+        if not choice.skip_authentication:
+            key = _authenticate(found, choice.key_file, database)
+        identities = encryption.read_identities(choice.identity_files)
         archive = Archive(files.destination(location), found, identities)
         return OpenArchive(archive, location, cluster, key)
     if not by_cluster:
         raise CommandError(f"no archive found at {location}")
-    if database_id:
+    if database_id and cluster == database_id:
         raise CommandError(
             f"{location} contains only files of another database (ID {min(by_cluster)}); replace"
             " them with a copy of the original files"
@@ -224,13 +219,13 @@ def open_archive(location: str, cluster: str | None, options: argparse.Namespace
     raise _choice_error(location, by_cluster, cluster)
 
 
-def check_unambiguous(location: str, options: argparse.Namespace) -> None:
+def check_unambiguous(location: str, choice: ArchiveChoice, at_ms: int | None) -> None:
     """Raise CommandError if a restore to `now` may mean the last state of a lost cluster.
 
     A new cluster may write to the archive of the cluster that it replaces, whose files never
     expire.
     """
-    is_unspecified = isinstance(options.at, Now) and options.cluster is None
+    is_unspecified = isinstance(at_ms, Now) and choice.cluster is None
     if is_unspecified and len(by_cluster := list_clusters(location)) > 1:
         raise _choice_error(location, by_cluster, None)
 
@@ -276,15 +271,15 @@ def _time_range(files: _Files) -> str:
 
 
 def choose_point(
-    admin: AdminClient, options: argparse.Namespace
+    admin: AdminClient, choice: ArchiveChoice, at_ms: int | None, entry: int
 ) -> tuple[OpenArchive, PointInTime]:
-    """Return the archive and the point in time that the options select."""
-    if options.at is not None and options.source is None:
-        wait_until_archived(admin, options.at)
-    opened = choose_archive(admin, options)
-    if options.at is None:
-        return opened, opened.archive.point_after_entry(options.entry)
-    return opened, opened.archive.point_at_time(options.at)
+    """Return the archive and its point at `at_ms`, or after `entry` if there is no time."""
+    if at_ms is not None and choice.location is None:
+        wait_until_archived(admin, at_ms)
+    opened = choose_archive(admin, choice)
+    if at_ms is None:
+        return opened, opened.archive.point_after_entry(entry)
+    return opened, opened.archive.point_at_time(at_ms)
 
 
 def wait_until_archived(admin: AdminClient, at_ms: int) -> None:

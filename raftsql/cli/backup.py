@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Any, Final
@@ -31,11 +29,10 @@ from raftsql.backup.archive import (
     newest_writes,
 )
 from raftsql.backup.signing import ArchiveKeyError
-from raftsql.cli import JSON, URL, YES, add_arguments, switch
+from raftsql.cli import JSON, URL, add_arguments, switch
 from raftsql.cli.archive import (
+    ArchiveChoice,
     archive_flags,
-    check_owner,
-    check_unambiguous,
     choose_archive,
     choose_point,
     parse_time,
@@ -44,19 +41,17 @@ from raftsql.cli.archive import (
 )
 from raftsql.cli.backup_all import backup_all
 from raftsql.cli.backup_files import (
-    confirm_restore,
     decrypted,
     download,
     identity_flag,
-    local_path,
-    note,
+    note_left_out,
     size_and_time,
     write_backup,
 )
 from raftsql.cli.cluster import report_errors
-from raftsql.cli.restore_all import restore_all
+from raftsql.cli.restore import restore, restore_flags
 from raftsql.engine.files.backup import checksum_of
-from raftsql.engine.files.restore import describe_corruption, header_problem
+from raftsql.engine.files.restore import describe_corruption
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
 from raftsql.replica.database import bootstrap_branch
 from raftsql.session.metrics import shortened
@@ -64,8 +59,7 @@ from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql.util.clock import format_time
-from raftsql_common.backup_label import Origin
-from raftsql_common.file_header import FILE_HEADER_BYTES
+from raftsql_common.compression import METHODS
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.backup import (
@@ -73,11 +67,8 @@ from raftsql_shell.backup import (
     check_name,
     check_target,
     check_unencrypted_name,
-    left_out_note,
-    send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.origins import checked_origin, describe_restore, is_in_backup_directory
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences, only_main
 
@@ -113,8 +104,6 @@ def _run_command(
         raise  # Standard output was closed. `main` exits without a message.
     except OSError as error:
         raise CommandError(reason(error)) from error
-    except files.decompression_errors() as error:
-        raise CommandError(f"the compressed file is truncated or corrupted: {error}") from error
 
 
 def _backup_flags(parser: argparse.ArgumentParser) -> None:
@@ -139,7 +128,7 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
         | switch("--force", "Overwrite the output file if it exists"),
     )
     compression = parser.add_mutually_exclusive_group()
-    for method in files.COMPRESSION_METHODS:
+    for method in METHODS:
         compression.add_argument(
             f"--{method}", dest="compression", action="store_const", const=method, default="",
             help=f"Compress the backup with {method}",
@@ -170,7 +159,7 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     # The target directory of an encrypted backup must never contain plaintext.
     with files.temporary_file(Path(gettempdir()) if options.encrypt_to else directory) as copy:
         received = download(admin, node, copy, options)
-        left_out = _note_left_out("backup", admin.other_databases(node))
+        left_out = note_left_out("backup", admin.other_databases(node))
         if store is None:
             write_backup(copy, sys.stdout.buffer, options)
             sys.stdout.buffer.flush()
@@ -193,12 +182,6 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     return 0
 
 
-def _note_left_out(command: str, names: list[str]) -> list[str]:
-    if names:
-        print(left_out_note(command, names), file=sys.stderr)
-    return names
-
-
 def _uploader(url: str, *, force: bool) -> Callable[[Path], None]:
     """Return a function that uploads a file to a URL.
 
@@ -210,154 +193,6 @@ def _uploader(url: str, *, force: bool) -> Callable[[Path], None]:
     if isinstance(destination, files.Directory):
         check_name(destination.path / name)
     return lambda path: destination.put(path, name)
-
-
-def _restore_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "file", nargs="?",
-        help="SQLite file or backup to restore, as a path or object store URL. May be compressed "
-        "or encrypted. With --all or --only, a directory that `backup --all` wrote",
-    )  # fmt: skip
-    point_in_time_flags(parser, required=False)
-    add_arguments(
-        parser,
-        switch("--all", "Restore every database, with its users, and create the missing ones")
-        | YES
-        | switch("--changed", "Ignore the page checksums of a backup that another tool has edited"),
-    )
-    selection = parser.add_mutually_exclusive_group()
-    selection.add_argument(
-        "--exclude", action="append", default=[], metavar="NAME",
-        help="With --all, leave out a database whose backup is unusable. May be repeated",
-    )  # fmt: skip
-    selection.add_argument(
-        "--only", action="append", default=[], metavar="NAME",
-        help="Like --all, but restore only this database, with its users. May be repeated",
-    )  # fmt: skip
-    selection.add_argument(
-        "--source-database", metavar="NAME",
-        help="Accept a file or archive of this database, although the URL names another one",
-    )  # fmt: skip
-
-
-def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
-    has_point = options.at is not None or options.entry is not None
-    if has_point is (options.file is not None):
-        raise CommandError(
-            "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
-        )
-    if not has_point and options.source is not None:
-        raise CommandError("--from applies only to an archive; omit it, or use --at")
-    if (options.all or options.only) and admin.database not in (MAIN, *options.only):
-        raise CommandError(
-            f"the URL names the database {admin.database}, but the command would replace"
-            f" {', '.join(options.only) or 'every database'}; use --only {admin.database}, or"
-            " remove the name from the URL"
-        )
-    if options.all or options.only:
-        return restore_all(admin.main, options)
-    if options.exclude:
-        raise CommandError("--exclude requires --all")
-    if has_point:
-        return _restore_point(admin, options)
-    if os.path.isdir(options.file):
-        raise CommandError(
-            f"{options.file} is a directory; add --all to restore all databases, or --only NAME"
-        )
-    with local_path(options.file) as stored, decrypted(stored, options.file, options) as path:
-        check_closed(path)
-        _check_header(path, options.file)
-        others = admin.other_databases()
-        with files.open_decompressed(path) as (file, _):
-            origin = checked_origin(
-                file, options.file, admin, database=options.source_database, cluster=options.cluster
-            )
-        if origin.database and is_in_backup_directory(stored):
-            note(f"this file has no users; restore its directory with --only {origin.database}"
-                 " to restore them too")  # fmt: skip
-        _confirm(admin, options.file, origin, options)
-        return _restore_file(admin, path, options.file, others, options)
-
-
-def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:
-    if options.source is not None:
-        check_owner(options.source, options.source_database or admin.database)
-    elif options.source_database:
-        raise CommandError("--source-database requires a file or --from")
-    opened, point = choose_point(admin, options)
-    check_unambiguous(opened.location, options)
-    name = f"the archived state at {point}"
-    _confirm(admin, f"entry {point.entry} in {opened.location}", opened.origin_at(point), options)
-    with rebuilt_backup(opened.archive, point, Path(gettempdir())) as rebuilt:
-        if rebuilt.access.is_enabled and not admin.call("List")["users"]:
-            raise CommandError(
-                "the archived database required a login, but this cluster has no users; restore"
-                " the users too with --all, or add an admin first with `raftsql user add`"
-            )
-        others = sorted({*admin.other_databases(), *(entry.name for entry in rebuilt.databases)})
-        return _restore_file(admin, rebuilt.path, name, others, options)
-
-
-def _restore_file(
-    admin: AdminClient, path: Path, name: str, others: list[str], options: argparse.Namespace
-) -> int:
-    started = time.monotonic()
-    with (
-        files.without_checksums(path) if options.changed else nullcontext(path) as source,
-        files.open_decompressed(source) as (file, size),
-    ):
-        response = send(admin, file, size or 0)
-    if response.problems:
-        print(f"raftsql restore: cannot restore {name}; nothing was changed:", file=sys.stderr)
-        for problem in response.problems:
-            print(f"  {problem}", file=sys.stderr)
-        return 1
-    seconds, size = time.monotonic() - started, response.received_bytes
-    _note_left_out("restore", others)
-    if options.json:
-        result = {"file": name, "index": response.index, "size_bytes": size, "left_out": others}
-        result |= {"unreachable": [*response.unreachable], "seconds": round(seconds, 3)}
-        print(json.dumps(result))
-        return 0
-    print(f"restored {name} as entry {response.index}: {size_and_time(size, seconds)}")
-    for node in response.unreachable:
-        print(f"node {node} is unreachable and will catch up when it returns")
-    return 0
-
-
-def _check_header(path: Path, name: str) -> None:
-    """Raise CommandError if the file is not a SQLite database. The check runs before the upload."""
-    with files.open_decompressed(path) as (file, size):
-        start = file.read(FILE_HEADER_BYTES)
-    if problem := header_problem(start, size):
-        raise CommandError(
-            f"cannot restore {name}; nothing was sent: {problem}{_format_hint(start, name)}"
-        )
-
-
-def _format_hint(start: bytes, name: str) -> str:
-    """Guess the format of a file from its first bytes, and return a hint for restoring it."""
-    for magic, description in _ARCHIVE_FORMATS.items():
-        if start.startswith(magic):
-            return f". It looks like {description}: unpack it first"
-    if start.lstrip().upper().startswith(_SQL_WORDS):
-        return f". It looks like an SQL dump; run `sqlite3 new.db < {name}` and restore new.db"
-    return ""
-
-
-_ARCHIVE_FORMATS: Final = {
-    b"PK\x03\x04": "a zip archive",
-    b"\xfd7zXZ\x00": "an xz archive",
-    b"BZh": "a bzip2 archive",
-    b"\x04\x22\x4d\x18": "an lz4 archive",
-}
-
-_SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
-
-
-def _confirm(admin: AdminClient, source: str, origin: Origin, options: argparse.Namespace) -> None:
-    plan = describe_restore(source, origin, admin)
-    confirm_restore(plan, f"the whole database {admin.database}", options)
 
 
 DIFFERENT: Final = 1
@@ -400,7 +235,7 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
             return _verify_databases(admin, others, options)
         report = _verify_nodes(admin, options.timeout)
     else:
-        with decrypted(options.file, str(options.file), options) as path:
+        with decrypted(options.file, str(options.file), options.identity) as path:
             check_closed(path)
             others = _other_databases(admin)
             report = _verify_nodes(admin, options.timeout)
@@ -528,7 +363,7 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(str(error)) from error
     if not parent.is_dir():
         raise CommandError(f"parent directory does not exist: {parent}")
-    opened, point = choose_point(admin, options)
+    opened, point = choose_point(admin, ArchiveChoice.of(options), options.at, options.entry)
     # An existing directory may be a mount point, whose parent is read-only or on another disk.
     scratch = Path(gettempdir()) if directory.exists() else parent
     with rebuilt_backup(opened.archive, point, scratch) as rebuilt:
@@ -558,7 +393,7 @@ def _history_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _history(admin: AdminClient, options: argparse.Namespace) -> int:
-    archive = choose_archive(admin, options).archive
+    archive = choose_archive(admin, ArchiveChoice.of(options)).archive
     available, writes = archive.describe_range(), list[LoggedWrite]()
     table, until_ms = options.table or "", options.until or END_OF_TIME_MS
     with Progress() as progress:
@@ -579,7 +414,7 @@ def _history(admin: AdminClient, options: argparse.Namespace) -> int:
 
 _COMMANDS: Final = {
     "backup": (_backup_flags, _backup),
-    "restore": (_restore_flags, _restore),
+    "restore": (restore_flags, restore),
     "verify": (_verify_flags, _verify),
     "history": (_history_flags, _history),
     "branch": (_branch_flags, _branch),

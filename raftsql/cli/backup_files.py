@@ -14,10 +14,11 @@ from typing import IO, Any
 from raftsql.backup import encryption, files
 from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.replica.database import IncrementalSync
+from raftsql_common.compression import compressed
 from raftsql_driver.sql.export import copy_script
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.backup import receive
-from raftsql_shell.output import CommandError, confirm
+from raftsql_shell.backup import left_out_note, receive
+from raftsql_shell.output import CommandError
 
 
 def download(admin: AdminClient, node: str, copy: Path, options: argparse.Namespace) -> Any:
@@ -42,15 +43,10 @@ def note(text: str) -> None:
     print(f"note: {text}", file=sys.stderr)
 
 
-def confirm_restore(plan: list[str], replaced: str, options: argparse.Namespace) -> None:
-    """Print the sources and the target of a restore, and ask unless the operator passed --yes."""
-    stream = sys.stdout if options.yes and not options.json else sys.stderr
-    print("\n".join(plan), file=stream, flush=True)
-    if options.yes:
-        return
-    if not sys.stdin.isatty():
-        raise CommandError(f"restore replaces {replaced}; pass --yes to confirm")
-    confirm(f"Replace {replaced}?")
+def note_left_out(command: str, names: list[str]) -> list[str]:
+    if names:
+        print(left_out_note(command, names), file=sys.stderr)
+    return names
 
 
 def size_and_time(size_bytes: int, seconds: float) -> str:
@@ -82,7 +78,7 @@ def write_backup(copy: Path, out: IO[bytes], options: argparse.Namespace) -> Non
 def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
     """Write the backup file `copy` to `out`, applying the --sql and compression options."""
     method = options.compression
-    with files.compressed(method, out) if method else nullcontext(out) as output:
+    with compressed(method, out) if method else nullcontext(out) as output:
         if not options.sql:
             with copy.open("rb") as source:
                 shutil.copyfileobj(source, output, files.PART_BYTES)
@@ -110,12 +106,12 @@ def local_path(file: str) -> Iterator[Path]:
 
 
 @contextmanager
-def decrypted(path: Path, name: str, options: argparse.Namespace) -> Iterator[Path]:
+def decrypted(path: Path, name: str, identity_files: list[Path]) -> Iterator[Path]:
     """Yield `path` if the file is not encrypted, or else a temporary decrypted copy."""
     if not encryption.is_encrypted(path):
         yield path
         return
-    identities = encryption.read_identities(options.identity)
+    identities = encryption.read_identities(identity_files)
     with files.temporary_file(Path(gettempdir())) as plaintext:
         with path.open("rb") as source, plaintext.open("wb") as target:
             encryption.decrypt(source, target, identities, name)

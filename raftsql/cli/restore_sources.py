@@ -1,4 +1,4 @@
-"""Turns a backup directory or an archive into checked local files, for `raftsql restore --all`.
+"""The sources of `raftsql restore`. Each kind reads its databases into checked local files.
 
 Nothing in this module changes the cluster.
 """
@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import argparse
 import errno
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
 from tempfile import gettempdir
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import apsw
 import msgspec
@@ -23,12 +25,14 @@ from raftsql.backup import encryption, files, manifest
 from raftsql.backup.archive import ENCRYPTED_EXTENSION, ArchiveError, PointInTime
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.archive import (
+    ArchiveChoice,
     Now,
     OpenArchive,
     Rebuilt,
     archived_databases,
-    check_owner,
     check_unambiguous,
+    choose_archive,
+    choose_point,
     list_clusters,
     location_of,
     open_archive,
@@ -38,162 +42,251 @@ from raftsql.cli.archive import (
 from raftsql.cli.backup_files import decrypted, local_path, note
 from raftsql.engine.files import restore
 from raftsql.sql.access import Access
-from raftsql_common.backup_label import Origin, read_label
+from raftsql.util.clock import format_time
+from raftsql_common.backup_label import Origin
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.backup import check_closed
-from raftsql_shell.origins import check_cluster
 from raftsql_shell.output import CommandError, Progress, reason
+from raftsql_shell.restore import Backup, read_file
 
 
-class Source(NamedTuple):
-    """One database that is ready to be restored."""
+class Selection(NamedTuple):
+    """The databases that `--all`, `--only` and `--exclude` select."""
 
-    path: Path
-    """A plain SQLite file."""
-    users: list[SavedUser]
-    label: str
-    """The file or the point in time that the data comes from, for display."""
-    origin: Origin
-    required_login: bool
+    only: list[str]
+    excluded: list[str]
 
-    @property
-    def name(self) -> str:
-        return self.origin.database
+    def includes(self, name: str) -> bool:
+        return name in self.only if self.only else name not in self.excluded
 
-
-def from_directory(stack: ExitStack, options: argparse.Namespace) -> list[Source]:
-    """Return the databases of a backup directory. `stack` deletes the temporary files."""
-    backup = _read_manifest(options)
-    check_cluster(options.file, Origin(backup.cluster), options.cluster)
-    _check_selection(backup.names, options)
-    if missing := [name for name in backup.missing if _is_selected(name, options)]:
-        saved = ", ".join(database.name for database in backup.databases)
-        raise CommandError(
-            f"{options.file} is an incomplete backup that lacks {', '.join(missing)}, so nothing"
-            f" was changed; select some of the other databases ({saved}) with --only or --exclude"
-        )
-    sources = []
-    for database in backup.databases:
-        if _is_selected(database.name, options):
-            with _reading(database.name, options):
-                sources.append(_unpack(stack, backup, database, options))
-    return sources
+    def check(self, names: list[str]) -> None:
+        """Raise CommandError if the selection doesn't fit a backup of these databases."""
+        for name in (*self.only, *self.excluded):
+            if name not in names:
+                raise CommandError(f"no such database: {name}; the backup has {', '.join(names)}")
+        if MAIN in self.excluded:
+            raise CommandError("cannot exclude main, which has the admins of all databases")
 
 
-def _read_manifest(options: argparse.Namespace) -> Manifest:
-    directory, destination = options.file.rstrip("/"), files.destination(options.file)
-    if isinstance(destination, files.Directory) and not destination.path.is_dir():
-        raise CommandError(
-            f"no such directory: {directory}; to restore one file, omit --all and --only"
-        )
-    names = [file.name for file in destination.list_files()]
-    name = next((name for name in manifest.NAMES if name in names), None)
-    if name is None and list_clusters(directory):
-        raise CommandError(
-            f"{directory} is an archive; restore it with --at now --from {directory}"
-        )
-    if name is None:
-        raise CommandError(
-            f"{directory} has no {manifest.NAMES[0]}, so it is not a complete backup; use a"
-            " directory for which `raftsql backup --all` has succeeded"
-        )
-    location = f"{directory}/{name}"
-    with local_path(location) as path:
-        data = path.read_bytes()
-    if name.endswith(ENCRYPTED_EXTENSION):  # Decrypted in memory, because it contains secrets.
-        plaintext, identities = BytesIO(), encryption.read_identities(options.identity)
-        encryption.decrypt(BytesIO(data), plaintext, identities, location)
-        data = plaintext.getvalue()
-    return manifest.decode_manifest(data, location)
+@dataclass
+class Contents:
+    """What a source has read. All keys are the names of the databases to replace."""
+
+    backups: dict[str, Backup] = field(default_factory=dict)
+    users: dict[str, list[SavedUser]] = field(default_factory=dict)
+    """Empty if the restore doesn't replace users."""
+    required_login: bool = False
+    left_out: list[str] = field(default_factory=list)
+    """The source's other databases."""
 
 
-def _unpack(
-    stack: ExitStack, backup: Manifest, database: SavedDatabase, options: argparse.Namespace
-) -> Source:
-    location = f"{options.file.rstrip('/')}/{database.file}"
-    path = stack.enter_context(local_path(location))
-    path = stack.enter_context(decrypted(path, location, options))
-    path = stack.enter_context(files.decompressed_path(path))
-    check_closed(path)
-    digest = blake3()
-    with path.open("rb") as file:
-        while data := file.read(files.PART_BYTES):
-            digest.update(data)
-        file.seek(0)
-        label = read_label(file) or Origin()
-    if digest.hexdigest() != database.digest:
-        raise CommandError(
-            f"{location} does not match the manifest, so it is damaged or from another backup"
-        )
-    _inspect(path)
-    origin = Origin(backup.cluster, database.name, label.time)
-    # The admins of `main` close every database, including one without users of its own.
-    required_login = MAIN in backup.missing or any(each.users for each in backup.databases)
-    return Source(path, database.users, location, origin, required_login)
+class File(NamedTuple):
+    """A SQLite file, which replaces the URL's database."""
+
+    location: str
+    identity_files: list[Path]
+    changed: bool
+
+    def read(self, admin: AdminClient, stack: ExitStack) -> Contents:
+        backup = read_file(_fetch(stack, self.location, self.identity_files), self.location)
+        if self.changed:
+            backup = backup._replace(path=stack.enter_context(files.without_checksums(backup.path)))
+        return Contents({admin.database: backup})
 
 
-def from_archive(stack: ExitStack, main: AdminClient, options: argparse.Namespace) -> list[Source]:
-    """Rebuild the databases that existed at `options.at`. `stack` deletes the temporary files."""
-    root = _open_root(main, options)
-    with _reading(MAIN, options):
-        first, rebuilt = _rebuild(stack, root.cluster, root, options.at)
-    names = [entry.name for entry in rebuilt.databases]
-    _check_selection([MAIN, *names], options)
-    # The archive of `main` may have ended early, and would then lack the newest databases.
-    others = [
-        e.name for e in archived_databases(root.location) if e.id not in rebuilt.catalog.dropped
-    ]
-    if unknown := sorted(set(others) - set(names)):
-        note(
-            f"the archive also contains {', '.join(unknown)}, which main did not list at that time"
-            " and which is therefore left out"
-        )
-    sources = [first] if _is_selected(MAIN, options) else []
-    for entry in rebuilt.databases:
-        if _is_selected(entry.name, options):
-            with _reading(entry.name, options):
-                opened = open_archive(location_of(root.location, entry), entry.id, options)
-                sources.append(_rebuild(stack, root.cluster, opened, options.at)[0])
-    return sources
+class Point(NamedTuple):
+    """A point in the archive of one database, which replaces the URL's database."""
+
+    choice: ArchiveChoice
+    at_ms: int | None
+    entry: int
+
+    def read(self, admin: AdminClient, stack: ExitStack) -> Contents:
+        opened, point = choose_point(admin, self.choice, self.at_ms, self.entry)
+        check_unambiguous(opened.location, self.choice, self.at_ms)
+        cluster = opened.cluster if opened.database == MAIN else ""
+        backup, rebuilt = _rebuild(stack, cluster, opened, point)
+        others = [entry.name for entry in rebuilt.databases]
+        return Contents({admin.database: backup}, {}, rebuilt.access.is_enabled, others)
 
 
-def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
-    """Open the archive of `main`."""
-    leader, location, cluster = main.leader(), options.source, options.cluster
-    own, is_now = leader["cluster"], isinstance(options.at, Now)
-    if location is None:
-        if not leader.get("archive"):
-            raise CommandError("the cluster has no archive; specify an archive with --from")
-        location = leader["archive"]["destination"]
-        check_unambiguous(location, options)
-        cluster = cluster or own
-    elif cluster is None and len(clusters := list_clusters(location)) == 1:
-        (cluster,) = clusters
-    check_owner(location, MAIN)
-    if cluster == own:
-        if is_now or options.source is not None:
+class Directory(NamedTuple):
+    """The databases and users that `backup --all` wrote."""
+
+    location: str
+    identity_files: list[Path]
+    selection: Selection
+
+    def read(self, admin: AdminClient, stack: ExitStack) -> Contents:
+        listed = self._read_manifest()
+        self.selection.check(listed.names)
+        if missing := [name for name in listed.missing if self.selection.includes(name)]:
+            saved = ", ".join(database.name for database in listed.databases)
+            raise CommandError(
+                f"{self.location} is an incomplete backup that lacks {', '.join(missing)}, so"
+                f" nothing was changed; select some of the other databases ({saved}) with --only"
+                " or --exclude"
+            )
+        # The admins of `main` close every database, including one without users of its own.
+        has_users = MAIN in listed.missing or any(each.users for each in listed.databases)
+        contents = Contents(required_login=has_users, left_out=self.selection.excluded)
+        for database in listed.databases:
+            if self.selection.includes(database.name):
+                with _reading(database.name, self.selection):
+                    contents.backups[database.name] = self._unpack(stack, database)
+                    contents.users[database.name] = database.users
+        return contents
+
+    def _read_manifest(self) -> Manifest:
+        directory, destination = self.location.rstrip("/"), files.destination(self.location)
+        if isinstance(destination, files.Directory) and not destination.path.is_dir():
+            raise CommandError(
+                f"no such directory: {directory}; to restore one file, omit --all and --only"
+            )
+        names = [file.name for file in destination.list_files()]
+        name = next((name for name in manifest.NAMES if name in names), None)
+        if name is None and list_clusters(directory):
+            raise CommandError(
+                f"{directory} is an archive; restore it with --at now --from {directory}"
+            )
+        if name is None:
+            raise CommandError(
+                f"{directory} has no {manifest.NAMES[0]}, so it is not a complete backup; use a"
+                " directory for which `raftsql backup --all` has succeeded"
+            )
+        location = f"{directory}/{name}"
+        with local_path(location) as path:
+            data = path.read_bytes()
+        if name.endswith(ENCRYPTED_EXTENSION):  # Decrypted in memory, because it contains secrets.
+            plaintext, identities = BytesIO(), encryption.read_identities(self.identity_files)
+            encryption.decrypt(BytesIO(data), plaintext, identities, location)
+            data = plaintext.getvalue()
+        return manifest.decode_manifest(data, location)
+
+    def _unpack(self, stack: ExitStack, database: SavedDatabase) -> Backup:
+        location = f"{self.location.rstrip('/')}/{database.file}"
+        path = _fetch(stack, location, self.identity_files)
+        backup = read_file(stack.enter_context(files.decompressed_path(path)), location)
+        digest = blake3()
+        with backup.path.open("rb") as file:
+            while data := file.read(files.PART_BYTES):
+                digest.update(data)
+        if digest.hexdigest() != database.digest:
+            raise CommandError(
+                f"{location} does not match the manifest, so it is damaged or from another backup"
+            )
+        _inspect(backup.path)
+        return backup
+
+
+class ClusterArchive(NamedTuple):
+    """The databases and users that existed at one time, according to the archive of `main`."""
+
+    choice: ArchiveChoice
+    at_ms: int
+    selection: Selection
+
+    def read(self, admin: AdminClient, stack: ExitStack) -> Contents:
+        self._wait_if_own(admin)
+        root = choose_archive(admin, self.choice)
+        check_unambiguous(root.location, self.choice, self.at_ms)
+        if root.database != MAIN:
+            raise CommandError(
+                f"{root.location} is the archive of the database {root.database}, not of main; put"
+                f" {root.database} in the URL, and omit --all and --only"
+            )
+        contents = Contents(left_out=self.selection.excluded)
+
+        def add(opened: OpenArchive) -> Rebuilt:
+            point = opened.archive.point_at_time(self.at_ms)
+            backup, rebuilt = _rebuild(stack, root.cluster, opened, point)
+            if self.selection.includes(opened.database):
+                _inspect(backup.path)
+                contents.backups[opened.database] = backup
+                contents.users[opened.database] = _decrypt_users(rebuilt.access, opened)
+                if rebuilt.access.is_enabled or _had_users_later(opened, point):
+                    contents.required_login = True
+            return rebuilt
+
+        with _reading(MAIN, self.selection):
+            main = add(root)
+        names = [entry.name for entry in main.databases]
+        self.selection.check([MAIN, *names])
+        # The archive of `main` may have ended early, and would then lack the newest databases.
+        archived = archived_databases(root.location)
+        if unknown := {e.name for e in archived if e.id not in main.catalog.dropped} - {*names}:
+            note(
+                f"the archive also contains {', '.join(sorted(unknown))}, which main did not list"
+                " at that time and which is therefore left out"
+            )
+        for entry in main.databases:
+            if self.selection.includes(entry.name):
+                with _reading(entry.name, self.selection):
+                    add(open_archive(location_of(root.location, entry), entry.id, self.choice))
+        return contents
+
+    def _wait_if_own(self, main: AdminClient) -> None:
+        """If this cluster writes the chosen files, wait until it has archived the chosen time."""
+        own, location = main.leader()["cluster"], self.choice.location
+        clusters = [own] if location is None else [*list_clusters(location)]
+        if ([self.choice.cluster] if self.choice.cluster else clusters) != [own]:
+            return
+        if isinstance(self.at_ms, Now) or location is not None:
             note(
                 "this is the cluster's own archive; for a lost cluster, check --from and --cluster"
             )
         for database in main.call("ListDatabases")["databases"]:
-            if database["name"] == MAIN or _is_selected(database["name"], options):
-                wait_until_archived(main.for_database(database["name"]), options.at)
-    return open_archive(location, cluster, options)
+            if database["name"] == MAIN or self.selection.includes(database["name"]):
+                wait_until_archived(main.for_database(database["name"]), self.at_ms)
+
+
+Source: TypeAlias = File | Point | Directory | ClusterArchive
+"""Each has a method `read`, which leaves the deletion of its temporary files to `stack`."""
+
+
+def parse_source(options: argparse.Namespace) -> Source:
+    """Return the source that the arguments describe. Raises CommandError if they contradict."""
+    has_point = options.at is not None or options.entry is not None
+    if has_point is (options.file is not None):
+        raise CommandError(
+            "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
+        )
+    choice = ArchiveChoice.of(options)
+    if not has_point and (choice.location, choice.cluster) != (None, None):
+        raise CommandError("--from and --cluster apply only to an archive; omit them, or use --at")
+    if options.changed and (has_point or options.all or options.only):
+        raise CommandError("--changed applies only to a single file; omit it")
+    if options.all or options.only:
+        selection = Selection(options.only, options.exclude)
+        if options.entry is not None:
+            raise CommandError("each database has its own log; use --at instead of --entry")
+        if has_point:
+            return ClusterArchive(choice, options.at, selection)
+        return Directory(options.file, options.identity, selection)
+    if options.exclude:
+        raise CommandError("--exclude requires --all")
+    if has_point:
+        return Point(choice, options.at, options.entry)
+    if os.path.isdir(options.file):
+        raise CommandError(
+            f"{options.file} is a directory; add --all to restore all databases, or --only NAME"
+        )
+    return File(options.file, options.identity, options.changed)
+
+
+def _fetch(stack: ExitStack, location: str, identity_files: list[Path]) -> Path:
+    """Return a local, decrypted copy of a file, or the file itself if it needs no copy."""
+    path = stack.enter_context(local_path(location))
+    return stack.enter_context(decrypted(path, location, identity_files))
 
 
 def _rebuild(
-    stack: ExitStack, cluster: str, opened: OpenArchive, at_ms: int
-) -> tuple[Source, Rebuilt]:
-    archive = opened.archive
-    point = archive.point_at_time(at_ms)
-    rebuilt = stack.enter_context(rebuilt_backup(archive, point, Path(gettempdir())))
-    _inspect(rebuilt.path)
-    users = _decrypt_users(rebuilt.access, opened)
-    required_login = rebuilt.access.is_enabled or _had_users_later(opened, point)
-    label, origin = f"the archived state at {point}", opened.origin_at(point)
-    origin = msgspec.structs.replace(origin, cluster=cluster)
-    return Source(rebuilt.path, users, label, origin, required_login), rebuilt
+    stack: ExitStack, cluster: str, opened: OpenArchive, point: PointInTime
+) -> tuple[Backup, Rebuilt]:
+    rebuilt = stack.enter_context(rebuilt_backup(opened.archive, point, Path(gettempdir())))
+    origin = Origin(cluster, opened.database, format_time(point.clock_ms))
+    name = f"entry {point.entry} of {opened.location}"
+    return Backup(rebuilt.path, name, origin, opened.cluster), rebuilt
 
 
 def _had_users_later(opened: OpenArchive, point: PointInTime) -> bool:
@@ -229,21 +322,6 @@ def _decrypt_users(access: Access, opened: OpenArchive) -> list[SavedUser]:
     return saved
 
 
-def _is_selected(name: str, options: argparse.Namespace) -> bool:
-    return name in options.only if options.only else name not in options.exclude
-
-
-def _check_selection(names: list[str], options: argparse.Namespace) -> None:
-    for name in options.only:
-        if name not in names:
-            raise CommandError(f"cannot restore {name}: the backup has only {', '.join(names)}")
-    for name in options.exclude:
-        if name == MAIN:
-            raise CommandError("cannot exclude main, which has the admins of all databases")
-        if name not in names:
-            raise CommandError(f"cannot exclude {name}: the backup has no such database")
-
-
 def _inspect(path: Path) -> None:
     """Run the leader's checks now, so that no file is rejected after another was restored."""
     with Progress() as progress:
@@ -254,12 +332,12 @@ def _inspect(path: Path) -> None:
 
 
 @contextmanager
-def _reading(name: str, options: argparse.Namespace) -> Iterator[None]:
+def _reading(name: str, selection: Selection) -> Iterator[None]:
     """Name the database in any error."""
     problem = f"cannot restore {name}, so nothing was changed"
-    if not _is_selected(name, options):
+    if not selection.includes(name):
         problem = f"cannot read the list of databases from {name}, so nothing was changed"
-    can_exclude = name != MAIN and not options.only
+    can_exclude = name != MAIN and not selection.only
     hint = f"\nTo restore the other databases, add --exclude {name}" if can_exclude else ""
     try:
         yield
@@ -270,8 +348,6 @@ def _reading(name: str, options: argparse.Namespace) -> Iterator[None]:
                 " with room for all databases"
             ) from error
         raise CommandError(f"{problem}: {reason(error)}{hint}") from error
-    except files.decompression_errors() as error:
-        raise CommandError(f"{problem}: its file is truncated or damaged: {error}{hint}") from error
 
 
 def _is_disk_full(error: BaseException | None) -> bool:

@@ -80,6 +80,7 @@ UNAUDITED_METHODS: Final = frozenset(
         "/raftsql.v1.Users/List",
         "/raftsql.v1.Admin/Metrics",
         "/raftsql.v1.Admin/Inspect",
+        "/raftsql.v1.Admin/RestoreTarget",
         "/raftsql.v1.Admin/Statements",
         "/raftsql.v1.Admin/Activity",
         "/raftsql.v1.Catalog/ListDatabases",

@@ -240,6 +240,10 @@ class AdminClient:
         # A node that forwards a call keeps a tenth of the call's time for itself.
         return self.call("Verify", seconds=1.2 * seconds + 5, timeout_ms=timeout_ms)
 
+    def restore_target(self) -> admin_pb2.RestoreTargetResponse:
+        """Return what a restore of the database would replace."""
+        return admin_pb2.RestoreTargetResponse(**self.call("RestoreTarget"))
+
     def snapshot(self, member: str = "") -> dict[str, Any]:
         """Take a snapshot on a member, or on the first node that responds."""
         return self.call("Compact", seconds=SNAPSHOT_SECONDS, member=member)

@@ -1,4 +1,4 @@
-"""Backup and restore of the whole database: `.backup` and `.restore`.
+"""Receives a backup of the whole database, for `.backup` and `raftsql backup`.
 
 A backup is written to a temporary file, verified against its digest, and then renamed. A file with
 the requested name is therefore always a complete backup.
@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any
 
 from blake3 import blake3
 
@@ -19,9 +19,6 @@ from raftsql_shell.output import CommandError, Progress
 
 if TYPE_CHECKING:
     from raftsql_shell.admin import AdminClient
-
-PART_BYTES: Final = 960 << 10
-"""The size in bytes of one part of an upload. Protobuf needs an extra copy to encode 1 MiB."""
 
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
@@ -68,43 +65,6 @@ def receive(parts: Iterable[Any], file: IO[bytes]) -> Any:
     if received is None:
         raise CommandError("the backup stream ended unexpectedly; try again")
     return received
-
-
-def restore(admin: AdminClient, path: Path) -> int:
-    """Replace the database with a SQLite file, and return the log index of the restore."""
-    check_closed(path)
-    with path.open("rb") as file:
-        result = send(admin, file, path.stat().st_size)
-    if result.problems:
-        raise CommandError(
-            "the file was rejected, and nothing was changed: " + "; ".join(result.problems)
-        )
-    return int(result.index)
-
-
-def send(admin: AdminClient, file: IO[bytes], size_bytes: int = 0) -> Any:
-    """Upload a file for a restore, showing progress, and return the last progress message.
-
-    Pass 0 for `size_bytes` if the size is unknown.
-    """
-    last, sent = None, 0
-    with Progress() as progress:
-
-        def parts() -> Iterator[bytes]:
-            nonlocal sent
-            while data := file.read(PART_BYTES):
-                sent += len(data)
-                yield data
-                progress.show(f"uploading: {format_progress(sent, size_bytes)}")
-
-        for last in admin.restore(parts()):
-            if last.stage and last.received_bytes == sent:
-                progress.show(last.stage)
-    if last is None or not (last.index or last.problems):
-        raise CommandError(
-            "the leader did not report the result of the restore; check `raftsql status`"
-        )
-    return last
 
 
 def left_out_note(command: str, names: list[str]) -> str:

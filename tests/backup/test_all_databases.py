@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
+import gzip
 import json
 import os
+import re
 import shutil
-import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -21,15 +22,15 @@ from pyrage.x25519 import Identity
 import raftsql
 from raftsql.backup import files
 from raftsql.backup.manifest import Manifest, decode_manifest, encode_manifest
-from raftsql.cli import backup_all, restore_all
+from raftsql.cli import backup_all, restore
 from raftsql.cli.main import INTERRUPTED, main
-from raftsql_common.backup_label import read_label
+from raftsql_common.backup_label import remove_label
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.origins import describe_origin
 from raftsql_shell.output import CommandError
 from tests.backup.tenants import (
     DATABASES,
+    TENANTS,
     add_user,
     assert_closed,
     assert_restored,
@@ -41,7 +42,7 @@ from tests.backup.tenants import (
 from tests.databases.hosts import call, names, query
 from tests.support.admin_cluster import AdminCluster, query_file
 from tests.support.archive import archive_flags, write_key_file
-from tests.support.nodes import wait_until_archived
+from tests.support.nodes import Node, wait_until_archived
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -150,11 +151,14 @@ def test_interrupted_restore_is_closed_and_can_be_repeated(
         return change
 
     monkeypatch.setattr(AdminClient, "call", counting(AdminClient.call))
-    monkeypatch.setattr(restore_all, "restore", counting(restore_all.restore))
+    monkeypatch.setattr(restore, "upload", counting(restore.upload))
     with new_cluster(tmp_path) as nodes:
         command = ["restore", "--all", str(old.directory / "plain"), "--yes", "--url", nodes.url]
         while (code := main(command)) == INTERRUPTED:
-            assert "INCOMPLETE" in capsys.readouterr().err
+            assert "again with --foreign" in capsys.readouterr().err
+            if allowed == 1:  # The first database has arrived.
+                assert (main(command), "add --foreign" in capsys.readouterr().err) == (1, True)
+                command.append("--foreign")
             for name in DATABASES[: allowed + 1]:
                 assert_closed(nodes, name)
             allowed = remaining = allowed + 1
@@ -215,95 +219,116 @@ def test_restores_one_dropped_database_with_its_users(old: Old, tmp_path: Path, 
         assert query(url_of(nodes), "SELECT * FROM t") == [("untouched",)]
 
 
-def test_restores_file_of_another_database_only_on_request(old: Old, tmp_path: Path) -> None:
-    plain, url = old.directory / "plain", url_of(old.nodes)
-    alone = shutil.copy(plain / "orders.db", tmp_path)
-    assert "database orders, not of main" in old.nodes.run("restore", alone, "--yes", url=url).err
-    with new_cluster(tmp_path) as nodes:
-        query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
-        options = "--yes", "--identity", old.directory / "identity"
-        for file in (plain / "orders.db", old.directory / "encrypted/orders.db.gz.age"):
-            result = nodes.run("restore", file, *options)
-            assert (result.code, "database orders, not of main" in result.err) == (1, True)
-        command = "restore", plain / "orders.db", "--source-database", "orders"
-        unconfirmed = nodes.run(*command).err
-        assert f"cluster {manifest_in(plain).cluster}, database orders, time 20" in unconfirmed
-        assert "target: database main" in unconfirmed
-        assert query(nodes.url, "SELECT * FROM t") == [("untouched",)]
-        assert nodes.run(*command, "--yes").code == 0
-        assert query(nodes.url, "SELECT * FROM t") == [("orders",)]
+# The rule: a database that has tables is replaced only by its own backup.
 
 
-@pytest.mark.parametrize("options", [[], ["--gzip"], ["--zstd"]])
-def test_single_backup_names_its_origin_whatever_its_file_name(
-    old: Old, untouched: AdminCluster, tmp_path: Path, options: list[str]
-) -> None:
-    file, url = tmp_path / "main.db", url_of(old.nodes, database="orders")
-    assert old.nodes.run("backup", file, *options, url=url).code == 0
-    result = untouched.run("restore", file, "--yes")
-    assert (result.code, "database orders, not of main" in result.err) == (1, True)
-    origin = f"cluster {manifest_in(old.directory / 'plain').cluster}, database orders, time 20"
-    assert origin in old.nodes.run("restore", file, url=url).err
+@pytest.fixture(scope="module")
+def _other(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminCluster]:
+    with new_cluster(tmp_path_factory.mktemp("other")) as nodes:
+        add_user(nodes.url, "root", "admin")
+        for name in TENANTS:
+            call(url_of(nodes), "CreateDatabase", name=name)
+        yield nodes
 
 
-def test_edited_backup_is_recognized_in_its_directory(
-    old: Old, untouched: AdminCluster, tmp_path: Path
-) -> None:
-    file = shutil.copytree(old.directory / "plain", tmp_path / "b") / "orders.db"
-    with closing(sqlite3.connect(file)) as connection:
-        connection.execute("VACUUM")
-    assert "database orders, not of main" in untouched.run("restore", file, "--changed").err
-    file.with_name("manifest.json").write_text('{"name": "a web application"}')
-    assert "database unknown" in untouched.run("restore", file, "--changed").err
+@pytest.fixture
+def other(_other: AdminCluster) -> AdminCluster:
+    """Another cluster with the same databases as the old one, and without tables."""
+    for name in DATABASES:
+        with closing(raftsql.connect(url_of(_other, database=name))) as connection:
+            connection.executescript(
+                "".join(f"DROP TABLE IF EXISTS {table};" for table in ("t", "private", "mark"))
+            )
+    return _other
 
 
-def test_main_of_another_cluster_is_ambiguous_among_several_databases(
-    old: Old, untouched: AdminCluster, tmp_path: Path
-) -> None:
-    file, url = tmp_path / "main.db", url_of(old.nodes)
-    assert untouched.run("backup", "--all", tmp_path).code == 0
-    cluster = untouched.status(1)["cluster"]
-    cases: list[list[Any]] = [
-        [file],
-        [file, "--source-database", "main"],
-        [file, "--cluster", "0" * 16],
-        [tmp_path, "--all"],
-        [tmp_path, "--only", "main"],
-    ]
-    for arguments in cases:
-        result = old.nodes.run("restore", *arguments, "--yes", url=url)
-        assert (result.code, cluster in result.err) == (1, True)
-    assert query(url, "SELECT * FROM t") == [("main",)]
-    assert "pass --yes" in old.nodes.run("restore", file, "--cluster", cluster, url=url).err
-    assert "pass --yes" in old.nodes.run("restore", old.directory / "plain/main.db", url=url).err
-    assert "pass --yes" in untouched.run("restore", old.directory / "plain/main.db").err
+@pytest.fixture(scope="module")
+def places(old: Old) -> dict[str, Path]:
+    """The paths in `SOURCES`, after creating the files that the old cluster doesn't write."""
+    directory = old.directory
+    remove_label(Path(shutil.copy(directory / "plain/orders.db", directory / "orders.db")))
+    (directory / "orders.gz").write_bytes(
+        gzip.compress((directory / "plain/orders.db").read_bytes())
+    )
+    *point, _ = from_archive(directory / "saved", directory)
+    assert old.nodes.run("branch", directory / "branch", *point).code == 0
+    with closing(Node(directory / "branch").start().wait_until_ready()) as branch:
+        assert old.nodes.run("backup", directory / "branch.db", url=branch.url).code == 0
+    return {"here": directory, "orders": next(directory.glob("saved/databases/orders-*"))}
 
 
-def test_cluster_option_is_not_ignored_for_the_archive_of_one_database(old: Old) -> None:
-    command = "restore", "--at", "now", "--archive-key-file", old.directory / "archive-key"
-    url = url_of(old.nodes, database="orders")
-    assert "pass --yes" in old.nodes.run(*command, url=url).err
-    assert "--only orders" in old.nodes.run(*command, "--cluster", "0" * 16, url=url).err
+ARCHIVE = "--at now --archive-key-file {here}/archive-key --from"
 
-
-def test_directory_shows_the_same_origin_as_its_file(old: Old, untouched: AdminCluster) -> None:
-    with (old.directory / "plain/orders.db").open("rb") as file:
-        origin = read_label(file)
-    assert origin is not None
-    assert describe_origin(origin) in untouched.run("restore", "--all", old.directory / "plain").err
+SOURCES = {
+    # The arguments, the database that they contain, and whether they are that database's backup.
+    "file": ("{here}/plain/orders.db", "orders", True),
+    "compressed file in the shell": (".restore {here}/orders.gz", "orders", True),
+    "unlabeled file": ("{here}/orders.db", "orders", False),
+    "directory": ("{here}/plain --all", "main", True),
+    "directory --only": ("{here}/plain --only orders", "orders", True),
+    "archive of main": (ARCHIVE + " {here}/saved", "main", True),
+    "archive of another database": (ARCHIVE + " {orders}", "orders", True),
+    "archive --all": (ARCHIVE + " {here}/saved --all", "main", True),
+    "archive --only": (ARCHIVE + " {here}/saved --only orders", "orders", True),
+    "branch": ("{here}/branch.db", "main", False),
+}
 
 
 @pytest.mark.parametrize(
-    ("name", "database"), [("orders", "main"), ("main", "orders"), ("billing", "orders")]
+    ("kind", "target"),
+    [
+        (kind, target)
+        for kind in SOURCES
+        for target in ("empty", "own", "other cluster", "other name")
+        if target != "other name" or not re.search("--all|--only", SOURCES[kind][0])
+    ],
 )
-def test_unlabeled_file_that_is_named_after_another_database_is_refused(
-    old: Old, tmp_path: Path, name: str, database: str
+def test_only_own_backup_replaces_tables_without_foreign(
+    old: Old, other: AdminCluster, places: dict[str, Path], kind: str, target: str
 ) -> None:
-    with closing(sqlite3.connect(tmp_path / f"{name}.db")) as connection:
-        connection.execute("CREATE TABLE t(a)")
-    url = url_of(old.nodes, database=database)
-    result = old.nodes.run("restore", tmp_path / f"{name}.db", url=url)
-    assert f"database {name}, not of {database}" in result.err
+    arguments, database, is_backup = SOURCES[kind]
+    nodes = old.nodes if target in ("own", "other name") else other
+    url = url_of(nodes, database="billing" if target == "other name" else database)
+
+    def restores(*flags: str) -> bool:
+        words = [*arguments.format(**places).split(), "--yes", *flags]
+        command = ["-c", " ".join(words)] if words[0] == ".restore" else ["restore", *words]
+        result = nodes.run(*command, url=url)
+        assert result.code == 0 or "add --foreign" in result.err, result.err
+        tables = query(url, "SELECT name FROM sqlite_schema WHERE name = 'mark'")
+        assert bool(tables) is bool(result.code)
+        return result.code == 0
+
+    if target != "empty":
+        query(url, "CREATE TABLE mark(a)")
+    is_allowed = target == "empty" or (target == "own" and is_backup)
+    assert restores() is is_allowed
+    assert is_allowed or restores("--foreign")
+    assert query(url, "SELECT * FROM t") == [(database,)]
+    if target == "other name":
+        assert nodes.run("restore", places["here"] / "plain/billing.db", "--yes", url=url).code == 0
+
+
+def test_one_foreign_database_among_several_stops_the_whole_restore(
+    old: Old, other: AdminCluster
+) -> None:
+    query(url_of(other, database="orders"), "CREATE TABLE mark(a)")
+    add_user(url_of(other), "production", "admin")
+    result = other.run("restore", "--all", old.directory / "plain", "--yes", url=url_of(other))
+    assert (result.code, "orders has tables" in result.err) == (1, True)
+    for name in DATABASES:
+        tables = "SELECT name FROM sqlite_schema WHERE name IN ('t', 'mark')"
+        assert query(url_of(other, database=name), tables) == [("mark",)] * (name == "orders")
+    assert "production" in users_of(other, "main")
+
+
+def test_admin_of_one_database_restores_its_backup(old: Old) -> None:
+    orders = url_of(old.nodes, database="orders")
+    add_user(orders, "tenant", "admin")
+    url = url_of(old.nodes, "tenant", "orders")
+    result = old.nodes.run("restore", old.directory / "plain/orders.db", "--yes", url=url)
+    call(orders, "Change", user="tenant", remove=True)
+    assert result.code == 0, result.err
 
 
 def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
@@ -325,7 +350,9 @@ def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
             result = nodes.run("restore", "--all", *from_archive(archive, old.directory, at))
             assert (result.code, "choose one with --cluster" in result.err) == (1, True)
         assert query(nodes.url, "SELECT * FROM t") == [("untouched",)]
-        result = nodes.run("restore", "--only", "main", *source, yes, "--cluster", lost)
+        result = nodes.run(
+            "restore", "--only", "main", *source, yes, "--cluster", lost, "--foreign"
+        )
         assert result.code == 0, result.err
         assert query(url_of(nodes), "SELECT * FROM t") == [("main",)]
 
@@ -471,7 +498,7 @@ def test_busy_database_does_not_stop_the_backup_of_the_others(
     for options in (["--all"], ["--only", "orders"]):
         result = untouched.run("restore", tmp_path / "b", "--yes", *options)
         assert (result.code, "incomplete backup that lacks orders" in result.err) == (1, True)
-    result = untouched.run("restore", tmp_path / "b", "--all", "--exclude", "orders")
+    result = untouched.run("restore", tmp_path / "b", "--all", "--exclude", "orders", "--foreign")
     assert "the users of main, billing; pass --yes" in result.err
 
 
@@ -529,12 +556,12 @@ def test_rejects_wrong_keys_and_options(old: Old, untouched: AdminCluster, tmp_p
     write_key_file(tmp_path, b"another-key" * 4)
     plain, encrypted, saved = (old.directory / name for name in ("plain", "encrypted", "saved"))
     cases: list[tuple[list[Any], str]] = [
-        ([plain], "the data and the users of main, billing, orders; pass --yes"),
+        ([plain, "--foreign"], "the data and the users of main, billing, orders; pass --yes"),
         ([plain / "main.db", "--yes"], "omit --all"),
-        ([plain, "--yes", "--cluster", "0123456789abcdef"], "not 0123456789abcdef"),
+        ([plain, "--yes", "--cluster", "0123456789abcdef"], "only to an archive"),
         ([plain, "--yes", "--from", saved], "only to an archive"),
         ([plain, "--yes", "--exclude", "oders"], "no such database"),
-        ([plain, "--yes", "--only", "oders"], "the backup has only"),
+        ([plain, "--yes", "--only", "oders"], "no such database"),
         (from_archive(saved, old.directory, "2020-01-01"), "the archive begins with"),
         ([encrypted, "--yes"], "pass the file with its private key"),
         ([encrypted, "--yes", "--identity", tmp_path / "identity"], "was not encrypted to"),
@@ -586,8 +613,6 @@ def test_rejects_archive_of_another_database(old: Old, tmp_path: Path) -> None:
         assert result.code == 1
         return result.err
 
-    assert str(orders) in error(archive)
-    assert "database billing, not of orders" in error(billing)
     shutil.rmtree(orders)
     shutil.copytree(billing, orders)
     assert "files of another database" in error(orders)
@@ -604,7 +629,7 @@ def test_rejects_restore_that_does_not_fit_on_a_node(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(restore_all, "SPARE_BYTES", 1 << 50)
+    monkeypatch.setattr(restore, "SPARE_BYTES", 1 << 50)
     plain = str(old.directory / "plain")
     assert main(["restore", "--all", plain, "--yes", "--url", untouched.url]) == 1
     assert "not enough disk space" in capsys.readouterr().err

@@ -218,13 +218,13 @@ def test_rejects_invalid_file_and_reports_all_problems(nodes: AdminCluster, tmp_
     noise.write_bytes(b"\x1f\x8b this is not what it says")
     connection = nodes.connect()
     load(connection, 100)
-    rejected = nodes.run("restore", hostile, "--yes")
+    rejected = nodes.run("restore", hostile, "--yes", "--foreign")
     assert rejected.code == 1
     assert "trigger spy" in rejected.err
     assert "view version" in rejected.err
-    assert nodes.run("restore", broken, "--yes").code == 1
+    assert nodes.run("restore", broken, "--yes", "--foreign").code == 1
     assert nodes.run("restore", noise, "--yes").code == 1
-    unconfirmed = nodes.run("restore", hostile)
+    unconfirmed = nodes.run("restore", hostile, "--foreign")
     assert unconfirmed.code == 1
     assert "--yes" in unconfirmed.err
     open_file = nodes.run("restore", nodes.data(1) / "database.db", "--yes")

@@ -9,12 +9,10 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from io import BytesIO
 from pathlib import Path
 
 import pytest
 
-from raftsql.backup import files as backup_files
 from raftsql.backup.files import (
     BackupFileError,
     Destination,
@@ -23,11 +21,11 @@ from raftsql.backup.files import (
     decompressed_path,
     destination,
     find_file_corruption,
-    open_decompressed,
     publish,
     split_url,
     temporary_file,
 )
+from raftsql_common.compression import METHODS, CompressionError, compressed, open_decompressed
 from tests.support.admin_cluster import AdminCluster, corrupt_table
 from tests.support.object_store import Handler, object_store
 
@@ -257,35 +255,16 @@ def test_detects_corrupted_page_and_header(tmp_path: Path) -> None:
     assert find_file_corruption(path)
 
 
-@pytest.mark.parametrize("method", backup_files.COMPRESSION_METHODS)
-def test_compression_round_trip(method: str) -> None:
-    content = b"row " * 100_000
-    out = BytesIO()
-    with backup_files.compressed(method, out) as file:
+@pytest.mark.parametrize("method", METHODS)
+def test_reads_compressed_file_unless_it_is_truncated(tmp_path: Path, method: str) -> None:
+    content, path = b"row " * 100_000, tmp_path / "file"
+    with path.open("wb") as out, compressed(method, out) as file:
         file.write(content)
-    assert len(out.getvalue()) < len(content) // 10
-    assert out.getvalue().startswith((backup_files.GZIP, backup_files.ZSTD))
-    out.seek(0)
-    second = backup_files.decompressed(out)
-    assert second is not None
-    with second as file:
+    assert path.stat().st_size < len(content) // 10
+    with open_decompressed(path) as (file, _):
         assert file.read() == content
-
-
-def test_does_not_decompress_plain_file() -> None:
-    file = BytesIO(b"SQLite format 3\0")
-    assert backup_files.decompressed(file) is None
-    assert file.tell() == 0
-
-
-@pytest.mark.parametrize("method", backup_files.COMPRESSION_METHODS)
-def test_truncated_file_raises_known_decompression_error(method: str) -> None:
-    out = BytesIO()
-    with backup_files.compressed(method, out) as file:
-        file.write(bytes(range(256)) * 1000)
-    second = backup_files.decompressed(BytesIO(out.getvalue()[:-8]))
-    assert second is not None
-    with pytest.raises(backup_files.decompression_errors()), second as file:
+    path.write_bytes(path.read_bytes()[:-8])
+    with pytest.raises(CompressionError), open_decompressed(path) as (file, _):
         file.read()
 
 
@@ -293,7 +272,7 @@ def test_truncated_file_raises_known_decompression_error(method: str) -> None:
 def test_missing_zstd_package_error_names_the_extra() -> None:
     program = (
         "import sys; sys.modules['backports.zstd'] = sys.modules['compression.zstd'] = None\n"
-        "from raftsql.backup.files import compressed\n"
+        "from raftsql_common.compression import compressed\n"
         "compressed('zstd', None)"
     )
     result = subprocess.run(

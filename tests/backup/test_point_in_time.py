@@ -93,9 +93,7 @@ def test_restores_lost_cluster_from_encrypted_archive(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "new", 1) as nodes:
         keys = "--identity", tmp_path / "identity", *key_flag(tmp_path)
         result = nodes.run("restore", "--at", "now", "--from", tmp_path / "archive", "--yes", *keys)
-        assert re.search(r"restored the archived state at entry \d+ \(20.* UTC\)", result.out), (
-            result.err
-        )
+        assert re.search(r"source: entry \d+ of .* time 20.* UTC", result.out), result.err
         assert table_checksums(nodes) == lost
 
 

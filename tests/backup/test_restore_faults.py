@@ -17,8 +17,8 @@ import pytest
 import raftsql
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.backup import send
 from raftsql_shell.output import CommandError
+from raftsql_shell.restore import upload
 from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster
 from tests.support.marks import sample
@@ -46,7 +46,7 @@ def create_database(path: Path, rows: int, mark: str) -> Path:
 
 
 def start_restore(nodes: AdminCluster, path: Path) -> subprocess.Popen[str]:
-    command = [*shell_command(), "restore", str(path), "--yes", "--json"]
+    command = [*shell_command(), "restore", str(path), "--yes", "--foreign", "--json"]
     return subprocess.Popen(
         [*command, "--url", nodes.url],
         stdout=subprocess.PIPE,
@@ -209,8 +209,8 @@ def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
             for number in {1, 2, 3} - {leader}:
                 nodes.kill(number)
             nodes.wait_until(has_unapplied_entries, "an entry that is not committed")
-            with path.open("rb") as file, pytest.raises(CommandError, match="lead"):
-                send(AdminClient(parse(address)), file)
+            with pytest.raises(CommandError, match="lead"):
+                upload(AdminClient(parse(address)), path)
             done.set()
             writing.join()
 

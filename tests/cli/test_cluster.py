@@ -148,7 +148,7 @@ def test_progress_is_hidden_without_terminal(capsys: pytest.CaptureFixture[str])
 def test_help_lists_flags(capsys: pytest.CaptureFixture[str]) -> None:
     for command, flags in {
         "backup": ("--node", "--sql", "--gzip", "--zstd", "--force", "--unchecked", "--json"),
-        "restore": ("--yes", "--changed", "--json"),
+        "restore": ("--yes", "--foreign", "--changed", "--json"),
         "verify": ("--file", "--timeout", "--json"),
     }.items():
         with pytest.raises(SystemExit):

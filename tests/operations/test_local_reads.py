@@ -79,7 +79,7 @@ def test_result_is_discarded_if_file_is_replaced_during_query(cluster, tmp_path)
     node = cluster.bootstrap(*LOCAL_READS)
     with closing(sqlite3.connect(tmp_path / "new.db")) as new:
         new.execute("CREATE TABLE t AS SELECT 7 a")
-    restores = [["restore", str(tmp_path / "new.db"), "--yes", "--url", node.url]]
+    restores = [["restore", str(tmp_path / "new.db"), "--yes", "--foreign", "--url", node.url]]
 
     def restore_once(value: int) -> int:
         if restores:

@@ -103,7 +103,7 @@ def test_backup_contains_acknowledged_writes(
 def test_restore_is_relayed_to_leader(
     nodes: Nodes, follower: int, run: Run, tmp_path: Path
 ) -> None:
-    run("restore", make_database(tmp_path / "new.db"), "--yes")
+    run("restore", make_database(tmp_path / "new.db"), "--yes", "--foreign")
     assert query(nodes.url, "SELECT length(data) FROM restored") == [(8_000_000,)]
 
 
@@ -170,7 +170,7 @@ def test_ignores_other_cluster_at_advertised_addresses(
     local, number = cluster.bootstrap(), follower_of(nodes)
     leader = nodes.status(number)["leader"]
     forward_port(monkeypatch, nodes.addresses[number - 1], others=local.address)
-    run("restore", make_database(tmp_path / "new.db"), "--yes")
+    run("restore", make_database(tmp_path / "new.db"), "--yes", "--foreign")
     assert query(local.url, "SELECT name FROM sqlite_schema WHERE name = 'restored'") == []
     assert len(run("members")) == 3
     client = AdminClient(parse(FORWARDED))
@@ -208,7 +208,7 @@ def test_backup_and_restore_with_tls_and_users(
         (follower,) = (node for node in secured.nodes if not node.is_leader())
         forward_port(monkeypatch, follower.address)
         url = follower.url.replace(follower.address, FORWARDED)
-        run("restore", make_database(tmp_path / "new.db"), "--yes", url=url)
+        run("restore", make_database(tmp_path / "new.db"), "--yes", "--foreign", url=url)
         assert run("backup", str(tmp_path / "copy.db"), url=url)["size_bytes"] > 8_000_000
     finally:
         secured.stop()

@@ -301,9 +301,8 @@ FILES: dict[str, Callable[[Path], Path]] = {
 def test_rejects_restore_of_malicious_file(cluster: Secured, tmp_path: Path, name: str) -> None:
     before = contents(cluster)
     path = FILES[name](tmp_path / "evil.db")
-    done = raftsql(
-        "restore", str(path), "--yes", "--url", cluster.url(cluster.port, "root"), seconds=120
-    )
+    url = cluster.url(cluster.port, "root")
+    done = raftsql("restore", str(path), "--yes", "--foreign", "--url", url, seconds=120)
     assert done.returncode != 0, done.stdout
     assert done.stderr.strip(), "the command must print an error"
     assert "Traceback" not in done.stderr

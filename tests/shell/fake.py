@@ -24,6 +24,9 @@ VALIDATION_RESULTS = {
 }
 
 
+COPY = b"SQLite format 3\0\2\0".ljust(512, b"\0")
+"""The fake cluster's backup: one page, with a valid header and no label."""
+
 METRICS = """\
 # HELP raftsql_build_info Version information
 # TYPE raftsql_build_info gauge
@@ -157,12 +160,15 @@ class Admin(AdminServicer):
         return admin_pb2.VerifyResponse(**report)
 
     async def Backup(self, _: Any, context: Any) -> Any:
-        digest = blake3(b"a copy").digest()
+        digest = blake3(COPY).digest()
         if self._server.corrupt_backup:
             digest = b"another"
         yield admin_pb2.BackupPart(copied_percent=50)
-        yield admin_pb2.BackupPart(data=b"a c", size_bytes=6)
-        yield admin_pb2.BackupPart(data=b"opy", size_bytes=6, digest=digest, index=43)
+        yield admin_pb2.BackupPart(data=COPY[:3], size_bytes=len(COPY))
+        yield admin_pb2.BackupPart(data=COPY[3:], size_bytes=len(COPY), digest=digest, index=43)
+
+    async def RestoreTarget(self, _: Any, context: Any) -> Any:
+        return admin_pb2.RestoreTargetResponse(cluster="c1", database_id="c1", has_tables=True)
 
     async def Restore(self, parts: Any, context: Any) -> Any:
         data, is_complete = b"", False
@@ -177,9 +183,6 @@ class Admin(AdminServicer):
         yield admin_pb2.RestoreProgress(stage="validating")
         if self._server.dies_restoring:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
-        if data != b"a copy" and not data.startswith(b"SQLite"):
-            yield admin_pb2.RestoreProgress(problems=["not a database", "the file is truncated"])
-            return
         self._server.restored = True
         yield admin_pb2.RestoreProgress(index=44)
 

@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from raftsql_common.backup_label import Origin, add_label
 from raftsql_common.frames import MAX_TRANSACTION_BYTES
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_driver.sql.export import INSERT_CHARACTERS
 from raftsql_shell.dump import TRANSACTION_CHARACTERS
 from tests.shell.conftest import CapturingShell
-from tests.shell.fake import ShellServer
+from tests.shell.fake import COPY, ShellServer
 
 
 def test_corrupted_backup_leaves_no_file(
@@ -29,7 +28,7 @@ def test_corrupted_backup_leaves_no_file(
 def test_restore_rejects_file_with_unmerged_wal(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
-    (tmp_path / "copy.db").write_bytes(b"a copy")
+    (tmp_path / "copy.db").write_bytes(COPY)
     (tmp_path / "copy.db-wal").write_bytes(b"the rest of it")
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "elsewhere/link.db").symlink_to(tmp_path / "copy.db")
@@ -42,21 +41,9 @@ def test_backup_and_restore_round_trip(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
     shell.type(f".backup {tmp_path}/copy.db")
-    assert (tmp_path / "copy.db").read_bytes() == b"a copy"
-    shell.type(f".restore {tmp_path}/copy.db --yes")
+    assert (tmp_path / "copy.db").read_bytes() == COPY
+    shell.type(f".restore {tmp_path}/copy.db --yes --foreign")
     assert server.restored
-
-
-@pytest.mark.parametrize("database", ["main", "orders"])
-def test_restore_rejects_file_of_another_database(
-    server: ShellServer, shell: CapturingShell, tmp_path: Path, database: str
-) -> None:
-    with closing(sqlite3.connect(tmp_path / "copy.db")) as connection:
-        connection.execute("CREATE TABLE t(a)")
-    add_label(tmp_path / "copy.db", Origin("c", database, "noon"))
-    output = shell.type(f".restore {tmp_path}/copy.db --yes")
-    assert ("database orders, not of main" in output) is (database == "orders")
-    assert bool(server.restored) is (database == "main")
 
 
 def test_schema_shows_no_control_characters(shell: CapturingShell) -> None:
@@ -81,15 +68,15 @@ def test_backup_follows_symbolic_link(shell: CapturingShell, tmp_path: Path) -> 
     (tmp_path / "disk").mkdir()
     (tmp_path / "newest.db").symlink_to(tmp_path / "disk/copy.db")
     shell.type(f".backup {tmp_path}/newest.db")
-    assert (tmp_path / "disk/copy.db").read_bytes() == b"a copy"
+    assert (tmp_path / "disk/copy.db").read_bytes() == COPY
 
 
 def test_restore_reports_unknown_outcome_if_leader_fails_after_upload(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
-    (tmp_path / "copy.db").write_bytes(b"a copy")
+    (tmp_path / "copy.db").write_bytes(COPY)
     server.dies_restoring = True
-    assert "may have been applied" in shell.type(f".restore {tmp_path}/copy.db --yes")
+    assert "may have been applied" in shell.type(f".restore {tmp_path}/copy.db --yes --foreign")
 
 
 def query_dump(dump: str, query: str) -> list[tuple[object, ...]]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.shell.fake import ShellServer
+from tests.shell.fake import COPY, ShellServer
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
@@ -121,9 +121,13 @@ def test_history_is_saved_and_searchable(
     second.type("\r").see("raftsql> SELECT 'from the past';").type("\r").see("1 row (")
 
 
-def test_ctrl_d_declines_confirmation(server: ShellServer, open_terminal: Open) -> None:
+def test_ctrl_d_declines_confirmation(
+    server: ShellServer, open_terminal: Open, tmp_path: Path
+) -> None:
+    (tmp_path / "copy.db").write_bytes(COPY)
     terminal = open_terminal(server.url)
-    terminal.enter(".restore /dev/null").see("[y/N]").type(CTRL_D).see("canceled")
+    terminal.prompted().type(f".restore {tmp_path}/copy.db --foreign\r")
+    terminal.see("[y/N]").type(CTRL_D).see("canceled")
     terminal.enter("SELECT 40 + 2 AS answer;").see("│     42 │")
 
 

@@ -37,7 +37,6 @@ def replay(shell: CapturingShell, text: str, directory: Path) -> str:
                 output = output.replace(node, "a.node:4001".ljust(len(node)))
             output = output.replace("a.node:4001    /", "a.node:4001/")
             output = re.sub(r"in \d+\.\d s \([\d,]+ rows", "in 0.0 s (0 rows", output)
-            output = re.sub(r"[\d-]{10} [\d:]{8} UTC by", "2000-01-01 00:00:00 UTC by", output)
             lines.extend(line.rstrip() for line in output.splitlines())
             typed.clear()
 

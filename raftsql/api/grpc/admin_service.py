@@ -37,6 +37,7 @@ from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
 from raftsql.sql.classify import Mode
 from raftsql_common.backup_label import Origin
+from raftsql_common.frames import decode_rows
 from raftsql_proto import admin_pb2
 
 MAX_CHANGE_SECONDS = 10.0
@@ -52,6 +53,10 @@ MAX_TRANSFER_SECONDS = MAX_HAND_OVER_SECONDS + 10.0
 
 MAX_REPAIR_SECONDS = 25.0
 """Maximum time to elect a leader and to commit an operator's choice."""
+
+_ANY_TABLE_SQL = (
+    "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
+)
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -328,6 +333,16 @@ class AdminService(LeaderService):
         async with self.member_method(context, "Backup", request.member) as backup:
             async for part in backup(request):
                 yield part
+
+    @on_leader()
+    async def RestoreTarget(self, _: object) -> admin_pb2.RestoreTargetResponse:
+        database = self.running
+        tables = decode_rows(await database.catch_up(MAX_CHANGE_SECONDS, _ANY_TABLE_SQL))
+        return admin_pb2.RestoreTargetResponse(
+            cluster=self._origin.cluster,
+            database_id=database.group.cluster_id,
+            has_tables=bool(tables),
+        )
 
     async def Restore(
         self, parts: AsyncIterator[admin_pb2.RestorePart], context: Context

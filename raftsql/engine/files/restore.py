@@ -46,7 +46,10 @@ from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import Mode, StatementKind
 from raftsql_common.backup_label import remove_label
-from raftsql_common.file_header import FILE_HEADER_BYTES, SQLITE_FILE, database_bytes, page_size
+from raftsql_common.file_header import (
+    FILE_HEADER_BYTES,
+    header_problem,
+)
 from raftsql_common.sqlite_config import LIMITS
 from raftsql_common.tokens import ascii_upper, quoted
 
@@ -151,20 +154,6 @@ def describe_corruption(error: Exception) -> str:
     if code_of(error) == apsw.SQLITE_IOERR_DATA:
         return CHECKSUM_MISMATCH
     return f"the file is corrupted: {error}"
-
-
-def header_problem(header: bytes, size: int | None = None) -> str:
-    """Check a file's header, and its size if known. Return the problem, or "" if there is none."""
-    if len(header) < FILE_HEADER_BYTES or not header.startswith(SQLITE_FILE):
-        return "not an SQLite database"
-    page = page_size(header)
-    if page < 512 or page & (page - 1):
-        return f"invalid page size in the header: {page} bytes"
-    if size is not None and size % page:
-        return "the file is truncated: it ends in the middle of a page"
-    if size is not None and size < (expected := database_bytes(header) or 0):
-        return f"the file is truncated: it has {size // page} of {expected // page} pages"
-    return ""
 
 
 def _open_to_inspect(path: Path, expired: Callable[[], bool] | None) -> apsw.Connection:

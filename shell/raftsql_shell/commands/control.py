@@ -16,7 +16,6 @@ from raftsql_shell.formats import FORMATS, MODES
 from raftsql_shell.output import (
     CommandError,
     Progress,
-    confirm,
     did_you_mean,
     expand_path,
     pager_command,
@@ -352,27 +351,24 @@ def backup_(shell: Shell, file: str, force: str = "") -> None:
         shell.note(backup.left_out_note("backup", others))
 
 
-@command(".restore FILE [--yes]")
-def restore_(shell: Shell, file: str, yes: str = "") -> None:
+@command(".restore FILE [--yes] [--foreign]")
+def restore_(shell: Shell, file: str, *flags: str) -> None:
     """Replace the whole database with a SQLite file.
 
-    The restore is atomic across all nodes. The prompt asks for confirmation unless you pass --yes.
-    In a script, --yes is required.
+    The file may be compressed. The restore is atomic across all nodes. The prompt asks for
+    confirmation unless you pass --yes. In a script, --yes is required. If the database has tables,
+    any file other than its own backup needs --foreign.
     """
-    from raftsql_shell import backup, origins
+    from raftsql_shell import backup, restore
 
     path, admin = expand_path(file), shell.client.admin
     _require_no_transaction(shell)
+    backups = {admin.database: restore.read_file(path, str(path))}
+    shell.note("\n".join(restore.check(admin, backups, backups, foreign="--foreign" in flags)))
+    if "--yes" not in flags:
+        restore.ask(f"the whole database {admin.database}", interactive=shell.interactive)
     others = admin.other_databases()
-    with path.open("rb") as source:
-        origin = origins.checked_origin(source, str(path), admin)
-    target = f"the whole database {admin.database}"
-    shell.note("\n".join(origins.describe_restore(str(path), origin, admin)))
-    if not yes:
-        if not shell.interactive:
-            raise CommandError(f".restore replaces {target}; add --yes to confirm")
-        confirm(f"Replace {target} with {path}?")
-    index = backup.restore(admin, path)
+    index = restore.upload(admin, path).index
     shell.note(f"restored {path} into {admin.database} at index {index}")
     if others:
         shell.note(backup.left_out_note("restore", others))

@@ -141,7 +141,7 @@ def run(shell: Shell, line: str) -> None:
     ):
         raise CommandError(f"missing argument; usage: {selected.usage}")
     for argument, placeholder in zip(arguments, expected, strict=False):
-        if placeholder.startswith("[--") and argument != placeholder[1:-1]:
+        if placeholder.startswith("[--") and f"[{argument}]" not in expected:
             raise CommandError(f"usage: {selected.usage}")
     selected.run(shell, *arguments)
 

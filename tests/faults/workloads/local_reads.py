@@ -19,7 +19,7 @@ from random import Random
 from typing import Any, Final
 
 from raftsql_driver.conninfo import parse
-from raftsql_shell import backup
+from raftsql_shell import restore
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
 from tests.driver.exactly_once.ledger import CommitStatus
@@ -141,4 +141,4 @@ def _restore(url: str, number: int) -> None:
         path = Path(directory) / "restore.db"
         with closing(sqlite3.connect(path)) as connection:
             connection.execute(CREATE, (number,))
-        backup.restore(AdminClient(parse(url)), path)
+        restore.upload(AdminClient(parse(url)), path)

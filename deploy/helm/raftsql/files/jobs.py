@@ -3,7 +3,7 @@
     prepare             Before an upgrade, remove the members whose pods it is going to delete.
     roll-out            After an upgrade, replace the outdated pods, and wait for their votes.
     backup DIRECTORY    Back up every database into a new subdirectory.
-    restore DIRECTORY   Restore every database.
+    restore DIRECTORY   Restore every database. Further arguments go to `raftsql restore --all`.
 
 The first two can be interrupted and repeated. They wait instead of stopping a healthy pod while
 another is down.

@@ -1,0 +1,138 @@
+"""The steps that every restore takes, whether it is `raftsql restore` or the shell's `.restore`.
+
+A database that has tables is replaced only by its own backup: one from the same cluster, with the
+same name. Any other source needs `--foreign`. `check` applies this rule to all databases of a
+restore before the first one is replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import asdict
+
+from raftsql_common.backup_label import Origin, read_label
+from raftsql_common.compression import open_decompressed
+from raftsql_common.file_header import FILE_HEADER_BYTES, header_problem
+from raftsql_shell.backup import check_closed, format_progress
+from raftsql_shell.formats import format_value
+from raftsql_shell.output import CommandError, Progress, confirm
+
+if TYPE_CHECKING:
+    from raftsql_proto.admin_pb2 import RestoreProgress, RestoreTargetResponse
+    from raftsql_shell.admin import AdminClient
+
+PART_BYTES: Final = 960 << 10
+"""The size in bytes of one part of an upload. Protobuf needs an extra copy to encode 1 MiB."""
+
+_ARCHIVE_FORMATS: Final = {
+    b"PK\x03\x04": "a zip archive",
+    b"\xfd7zXZ\x00": "an xz archive",
+    b"BZh": "a bzip2 archive",
+    b"\x04\x22\x4d\x18": "an lz4 archive",
+}
+
+_SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
+
+
+class Backup(NamedTuple):
+    """The data of one database, ready to be uploaded."""
+
+    path: Path
+    """A local SQLite file, which may be compressed."""
+    name: str
+    """The file or the point in time that the data comes from, for display."""
+    origin: Origin
+    database_id: str = ""
+    """The ID of the database, if the data comes from its archive. An ID implies the cluster."""
+
+    def __str__(self) -> str:
+        fields = (f"{name} {value or 'unknown'}" for name, value in asdict(self.origin).items())
+        return format_value(f"{self.name} ({', '.join(fields)})", "")
+
+    def belongs_to(self, database: str, target: RestoreTargetResponse) -> bool:
+        if self.database_id and self.database_id == target.database_id:
+            return True
+        return (self.origin.cluster, self.origin.database) == (target.cluster, database)
+
+
+def read_file(path: Path, name: str) -> Backup:
+    """Read the label of a file. Raises CommandError unless it is a closed SQLite database."""
+    check_closed(path)
+    with open_decompressed(path) as (file, size):
+        start = file.read(FILE_HEADER_BYTES)
+        if problem := header_problem(start, size):
+            raise CommandError(
+                f"cannot restore {name}; nothing was sent: {problem}{_format_hint(start, name)}"
+            )
+        file.seek(0)
+        return Backup(path, name, read_label(file) or Origin())
+
+
+def _format_hint(start: bytes, name: str) -> str:
+    """Guess the format of a file from its first bytes, and return a hint for restoring it."""
+    for magic, description in _ARCHIVE_FORMATS.items():
+        if start.startswith(magic):
+            return f". It looks like {description}: unpack it first"
+    if start.lstrip().upper().startswith(_SQL_WORDS):
+        return f". It looks like an SQL dump; run `sqlite3 new.db < {name}` and restore new.db"
+    return ""
+
+
+def check(
+    admin: AdminClient, backups: Mapping[str, Backup], existing: Container[str], *, foreign: bool
+) -> list[str]:
+    """Apply the rule, and return the lines that show the sources and the target.
+
+    `backups` has the replacement for each database. Those that are not `existing` will be created.
+    Raises CommandError if any database must not be replaced.
+    """
+    cluster, refused = admin.restore_target().cluster, []
+    for database, backup in backups.items():
+        if database in existing and not foreign:
+            target = admin.for_database(database).restore_target()
+            if target.has_tables and not backup.belongs_to(database, target):
+                refused.append(f"  {database} has tables, but the source is {backup}\n")
+    where = f"cluster {cluster} at {','.join(admin.address.nodes)}"
+    if refused:
+        raise CommandError(
+            f"the source is not the database's own backup, so nothing was changed in {where}\n"
+            f"{''.join(refused)}Check the source and the URL. To replace these tables anyway, or to"
+            " repeat an interrupted recovery, add --foreign"
+        )
+    sources = [f"source: {backup}" for backup in backups.values()]
+    return [*sources, f"target: {', '.join(backups)} in {where}"]
+
+
+def ask(replaced: str, *, interactive: bool) -> None:
+    """Raise CommandError unless the operator confirms the restore on the terminal."""
+    if not interactive:
+        raise CommandError(f"the restore replaces {replaced}; pass --yes to confirm")
+    confirm(f"Replace {replaced}?")
+
+
+def upload(admin: AdminClient, path: Path) -> RestoreProgress:
+    """Replace the database with a file, showing progress, and return the leader's last report."""
+    last, sent = None, 0
+    with open_decompressed(path) as (file, size), Progress() as progress:
+
+        def parts() -> Iterator[bytes]:
+            nonlocal sent
+            while data := file.read(PART_BYTES):
+                sent += len(data)
+                yield data
+                progress.show(f"uploading: {format_progress(sent, size or 0)}")
+
+        for last in admin.restore(parts()):
+            if last.stage and last.received_bytes == sent:
+                progress.show(last.stage)
+    if last is not None and last.problems:
+        problems = "".join(f"\n  {problem}" for problem in last.problems)
+        raise CommandError(f"the file was rejected, and {admin.database} is unchanged:{problems}")
+    if last is None or not last.index:
+        raise CommandError(
+            "the leader did not report the result of the restore; check `raftsql status`"
+        )
+    return last
