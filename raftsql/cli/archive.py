@@ -160,12 +160,11 @@ def choose_archive(admin: AdminClient, choice: ArchiveChoice) -> OpenArchive:
     if choice.location is not None:
         return open_archive(choice.location, choice.cluster, choice)
     leader = admin.leader()
-    if not leader.get("archive"):
+    if not (archive := leader["archive"]):
         raise CommandError(
             "the cluster has no archive; set archive_to, or specify an archive with --from"
         )
-    location = leader["archive"]["destination"]
-    return open_archive(location, choice.cluster or leader["cluster"], choice)
+    return open_archive(archive["destination"], choice.cluster or leader["cluster"], choice)
 
 
 def _owner_of(location: str) -> tuple[str, str | None]:
@@ -288,7 +287,7 @@ def wait_until_archived(admin: AdminClient, at_ms: int) -> None:
     with Progress() as progress:
         while True:
             asked_at, leader = time.time(), admin.leader()
-            if not (archive := leader.get("archive")):
+            if not (archive := leader["archive"]):
                 return
             complete_at = asked_at - archive["age_seconds"] - 0.5  # The age is rounded.
             if archive["index"] and complete_at * 1000 >= at_ms:

@@ -13,10 +13,10 @@ import json
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from tempfile import gettempdir
-from typing import Any, Final
+from typing import Final, TypedDict
 
 import apsw
 
@@ -61,6 +61,7 @@ from raftsql.storage.files import Files
 from raftsql.util.clock import format_time
 from raftsql_common.compression import METHODS
 from raftsql_common.routing import MAIN
+from raftsql_proto.responses import VerifyResponse
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.backup import (
     check_closed,
@@ -229,7 +230,16 @@ def _verify_flags(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
+class _FileComparison(TypedDict):
+    path: str
+    equal: bool
+    schema_differs: bool
+    tables: list[str]
+    """The tables that differ."""
+
+
 def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
+    file = None
     if options.file is None:
         if others := _other_databases(admin):
             return _verify_databases(admin, others, options)
@@ -239,34 +249,34 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
             check_closed(path)
             others = _other_databases(admin)
             report = _verify_nodes(admin, options.timeout)
-            report["file"] = _compare_file(path, options.file, report)
+            file = _compare_file(path, options.file, report)
     if options.json:
-        print(json.dumps(report | ({"left_out": others} if others else {}), indent=2))
+        extras = {"file": file, "left_out": others}
+        print(json.dumps({**report, **{k: v for k, v in extras.items() if v}}, indent=2))
     else:
-        _print_verify(report)
+        _print_verify(report, file)
         for line in only_main(others, "omit --file to verify all"):
             print(line)
-    if not report["equal"] or not report.get("file", {}).get("equal", True):
+    if not report["equal"] or (file and not file["equal"]):
         return DIFFERENT
     return 0 if report["complete"] else INCOMPLETE
 
 
 def _verify_databases(admin: AdminClient, others: list[str], options: argparse.Namespace) -> int:
     """Verify `main` and the other databases, and check that they all have the same voters."""
-    reports = {}
+    reports: dict[str, Mapping[str, object]] = {}
     for name in (MAIN, *others):
         try:
             report = reports[name] = admin.for_database(name).verify(options.timeout)
         except CommandError as error:
-            report = reports[name] = {"equal": True, "complete": False, "problem": str(error)}
-        if options.json:
+            reports[name] = {"equal": True, "complete": False, "problem": str(error)}
+            if not options.json:
+                print(f"database {name}: could not be checked: {error}\n", flush=True)
             continue
-        print(f"database {name}: ", end="")
-        if "problem" in report:
-            print(f"could not be checked: {report['problem']}")
-        else:
+        if not options.json:
+            print(f"database {name}: ", end="")
             _print_verify(report)
-        print(flush=True)
+            print(flush=True)
     different = [name for name, report in reports.items() if not report["equal"]]
     problems = [
         f"database {n} was not fully checked" for n in reports if not reports[n]["complete"]
@@ -274,7 +284,7 @@ def _verify_databases(admin: AdminClient, others: list[str], options: argparse.N
     problems += admin.roster().problems
     if options.json:
         summary = {"equal": not different, "complete": not problems, "problems": problems}
-        print(json.dumps(reports.pop(MAIN) | summary | {"databases": reports}, indent=2))
+        print(json.dumps({**reports.pop(MAIN), **summary, "databases": reports}, indent=2))
     else:
         lines = [*(f"the nodes DIFFER in database {name}" for name in different), *problems]
         print("\n".join(lines) or f"all nodes are equal in all {len(reports)} databases")
@@ -288,14 +298,14 @@ def _other_databases(admin: AdminClient) -> list[str]:
         raise Unreachable(str(error)) from error
 
 
-def _verify_nodes(admin: AdminClient, timeout: float) -> dict[str, Any]:
+def _verify_nodes(admin: AdminClient, timeout: float) -> VerifyResponse:
     try:
         return admin.verify(timeout)
     except CommandError as error:  # Exit code 1 is reserved for data that differs.
         raise Unreachable(str(error)) from error
 
 
-def _compare_file(path: Path, name: Path, report: dict[str, Any]) -> dict[str, Any]:
+def _compare_file(path: Path, name: Path, report: VerifyResponse) -> _FileComparison:
     """Compare the tables of a backup with the reference checksums in a verification report."""
     with files.decompressed_path(path) as plain:
         try:
@@ -313,22 +323,22 @@ def _compare_file(path: Path, name: Path, report: dict[str, Any]) -> dict[str, A
     }  # fmt: skip
 
 
-def _print_verify(report: dict[str, Any]) -> None:
+def _print_verify(report: VerifyResponse, file: _FileComparison | None = None) -> None:
     print(f"checksums at entry {report['index']}:")
     for node in report["nodes"]:
         checksum = node["checksum"] or f"unknown: {node['problem']}"
         print(f"  node {node['node_id']:<4} {node['address']:24} {checksum}")
     for difference in differences(report):
         print(f"  {difference}")
-    if file := report.get("file"):
+    if file:
         if file["equal"]:
             print(f"  {file['path']} matches the cluster")
         elif file["schema_differs"]:
             print(f"  {file['path']} has a different schema")
         for name in file["tables"]:
             print(f"  table {name} differs in {file['path']}")
-    for node in report["corrupted"]:
-        print(f"  node {node} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md")
+    for node_id in report["corrupted"]:
+        print(f"  node {node_id} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md")
     if report["differences"]:
         print(
             "the nodes DIFFER; those that disagree with the majority are repairing themselves"

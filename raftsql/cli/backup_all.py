@@ -25,6 +25,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from raftsql.backup import encryption, files, manifest
@@ -60,7 +61,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     if node:  # Listing the databases needs a quorum.
         others = main.other_databases(node)
     else:
-        others = sorted({each["name"] for each in main.call("ListDatabases")["databases"]} - {MAIN})
+        others = sorted({each["name"] for each in main.databases()} - {MAIN})
     extension = f".db{_EXTENSIONS[options.compression]}"
     extension += ENCRYPTED_EXTENSION if options.encrypt_to else ""
     # `main` is last, so that it has an admin if any other database has users.
@@ -68,7 +69,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     replaced = [*manifest.NAMES, *names.values()]
     if options.encrypt_to:  # An earlier plain copy would defeat the encryption.
         replaced += [f"{name}.db{suffix}" for name in names for suffix in _EXTENSIONS.values()]
-    cluster = main.leader()["cluster"]
+    cluster = main.leader()["cluster"] or ""
 
     with ExitStack() as stack:
         stack.enter_context(_locked(destination))
@@ -172,7 +173,7 @@ def _save(
                     write_backup(copy, out, options)
         else:
             received = download(admin, node, target, options)
-        accounts = admin.call("ExportUsers", member=node, stale=bool(node))["accounts"]
+        accounts = admin.export_users(node)
     except CommandError as error:
         raise type(error)(f"{problem}: {error}") from error
     except OSError as error:
@@ -181,7 +182,7 @@ def _save(
         raise CommandError(
             f"{problem}: not enough disk space in {target.parent} or in {gettempdir()}"
         ) from error
-    users = [SavedUser(**account) for account in accounts]
+    users = msgspec.convert(accounts, list[SavedUser])
     index, size, digest = received.index, received.size_bytes, received.digest.hex()
     return SavedDatabase(admin.database, file, index, size, digest, users)
 

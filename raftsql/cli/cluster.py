@@ -37,7 +37,6 @@ from raftsql_shell.reports import only_main
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
 STATUS_SECONDS: Final = 4.0
-MEMBER_SECONDS: Final = 30.0
 
 _OTHER_DATABASE: Final = "put another database's name in --url"
 
@@ -120,17 +119,16 @@ Command: TypeAlias = Callable[[AdminClient, argparse.Namespace], Output]
 def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     if options.activity:
         return _activity(admin)
-    status = admin.call("Status", seconds=STATUS_SECONDS)
+    status = admin.node_status(seconds=STATUS_SECONDS)
     if options.json:
         return status, ""  # The fields describe one node, so the others are not contacted.
     responses = admin.statuses()
-    closest = admin.closest_to_leader(responses)
+    view = admin.closest_to_leader(responses).state
     if any(node.timed_out for node in responses):  # The leader's view is seconds old by now.
         with suppress(CommandError):
-            member = closest.state["address"]
-            closest.state = admin.call("Status", seconds=STATUS_SECONDS, member=member)
-    view = closest.state
-    by_node = {node.state["node_id"]: node.state for node in responses if node.state}
+            view = admin.node_status(member=view["address"], seconds=STATUS_SECONDS)
+    states = [*(node.state for node in responses if node.state), view]
+    by_node = {node: state for state in states if (node := state["node_id"])}
     lines = summarize(status, view, by_node)
     if view["members"]:
         lines += ["", _members(view["members"])[1]]
@@ -145,7 +143,7 @@ def format_table(columns: Sequence[str], rows: Iterable[Row]) -> str:
     return "".join(formatted(columns, iter([list(rows)]), display)).rstrip("\n")
 
 
-def _members(members: list[Member]) -> Output:
+def _members(members: Sequence[Member]) -> Output:
     return members, format_table(MEMBER_COLUMNS, member_rows(members))
 
 
@@ -186,7 +184,7 @@ def _on_each_database(
 
 
 def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
-    status = admin.call("Status", seconds=STATUS_SECONDS) if options.away else None
+    status = admin.node_status(seconds=STATUS_SECONDS) if options.away else None
     if status is not None and status["role"] != "leader":
         leader = status["leader"]
     else:
@@ -195,7 +193,8 @@ def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 
 def _activity(admin: AdminClient) -> Output:
-    report = _ask_all(admin, "Activity")
+    report = admin.activity()
+    _warn_if_partial(report)
     rows = statistics.activity_rows(report)
     text = format_table(statistics.ACTIVITY_COLUMNS, rows) if rows else statistics.NO_ACTIVITY
     return report["activities"], "\n".join([text, *_left_out(admin)])
@@ -203,9 +202,10 @@ def _activity(admin: AdminClient) -> Output:
 
 def _statements(admin: AdminClient, options: argparse.Namespace) -> Output:
     if options.reset:
-        text = statistics.describe_reset(admin.call("ResetStatements"), admin.database)
+        text = statistics.describe_reset(admin.reset_statements(), admin.database)
         return [], "\n".join([text, *_left_out(admin)])
-    report = _ask_all(admin, "Statements")
+    report = admin.statements()
+    _warn_if_partial(report)
     statements = statistics.ranked(report, options.sort)
     lines = [statistics.statement_summary(statements, report["since"], admin.database)]
     if rows := statistics.statement_rows(statements):
@@ -213,12 +213,9 @@ def _statements(admin: AdminClient, options: argparse.Namespace) -> Output:
     return statements, "\n".join(lines + _left_out(admin))
 
 
-def _ask_all(admin: AdminClient, method: str) -> statistics.Report:
-    """Return a report of all nodes. Name any missing node on standard error."""
-    report = admin.call(method)
+def _warn_if_partial(report: statistics.Report) -> None:
     if warning := statistics.partial_warning(report):
         print(warning, file=sys.stderr)
-    return report
 
 
 def _left_out(admin: AdminClient) -> list[str]:
@@ -226,14 +223,14 @@ def _left_out(admin: AdminClient) -> list[str]:
 
 
 def _unlock(admin: AdminClient, options: argparse.Namespace) -> Output:
-    report = admin.call("Unlock", id=options.id)
-    value = {name: report[name] for name in ("rolled_back", "canceled")}
+    report = admin.unlock(options.id)
+    value = {"rolled_back": report["rolled_back"], "canceled": report["canceled"]}
     return value, statistics.describe_unlock(report, options.id)
 
 
 def _clock(admin: AdminClient, options: argparse.Namespace) -> Output:
     def run(database: AdminClient) -> Output:
-        response = database.call("Clock", set=options.set)
+        response = database.clock(reset=options.set)
         ahead_seconds = (response["log_ms"] - response["now_ms"]) / 1000
         ahead = "not ahead" if ahead_seconds < 1 else f"{ahead_seconds:.0f} s ahead"
         return response, f"the log's clock is {ahead} of the nodes' clocks"
@@ -252,11 +249,12 @@ def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 
 def _promote(admin: AdminClient, options: argparse.Namespace) -> Output:
-    return _members(admin.call("SetMemberRole", node=options.node, learner=False)["members"])
+    return _members(admin.set_role(options.node, learner=False))
 
 
 def _demote(admin: AdminClient, options: argparse.Namespace) -> Output:
-    return _take_vote(admin, options, "SetMemberRole", warn=True, learner=True)
+    members = admin.set_role(options.node, learner=True, force=options.force)
+    return _remaining_members(admin, members, warn=True, forced=options.force)
 
 
 def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -264,19 +262,16 @@ def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
         if not sys.stdin.isatty():
             raise CommandError(f"removing node {options.node} is permanent; pass --yes to confirm")
         confirm_removal(admin.main.leader(), options.node)
-    return _take_vote(admin, options, "RemoveMember", warn=options.yes)
+    members = admin.remove_member(options.node, force=options.force)
+    return _remaining_members(admin, members, warn=options.yes, forced=options.force)
 
 
-def _take_vote(
-    admin: AdminClient, options: argparse.Namespace, method: str, *, warn: bool, **fields: bool
+def _remaining_members(
+    admin: AdminClient, members: list[Member], *, warn: bool, forced: bool
 ) -> Output:
-    response = admin.call(
-        method, seconds=MEMBER_SECONDS, node=options.node, force=options.force, **fields
-    )
-    members, table = _members(response["members"])
     warning = tolerance_warning(members) if warn else ""
-    notes = admin.main.roster().notes if options.force else []
-    return members, "\n".join(filter(None, [table, warning, *notes]))
+    notes = admin.main.roster().notes if forced else []
+    return members, "\n".join(filter(None, [_members(members)[1], warning, *notes]))
 
 
 def _number_argument(name: str, description: str, *, optional: bool = False) -> Flags:
@@ -354,50 +349,44 @@ _ON: Final[Flags] = {
     }
 }
 
-_USER: Final[dict[str, tuple[str, Flags, Callable[[argparse.Namespace], dict[str, Any]]]]] = {
-    "add": (
-        "Add a user",
-        _NAME | _ROLE,
-        lambda o: {"add": {"password": _read_password(o.name), "role": f"ROLE_{o.role.upper()}"}},
-    ),
-    "passwd": (
-        "Change a user's password",
-        _NAME,
-        lambda o: {"password": _read_password(o.name)},
-    ),
-    "remove": ("Remove a user", _NAME, lambda _: {"remove": True}),
+_USER: Final[dict[str, tuple[str, Flags]]] = {
+    "add": ("Add a user", _NAME | _ROLE),
+    "passwd": ("Change a user's password", _NAME),
+    "remove": ("Remove a user", _NAME),
     "grant": (
         "Grant a role, or a permission on one table",
         _NAME | {"permission": {"choices": _ROLES, "help": "Permission to grant"}} | _ON,
-        lambda o: {"grant": {"role": f"ROLE_{o.permission.upper()}", "table": o.on}},
     ),
-    "revoke": (
-        "Revoke a user's role, or a permission on one table",
-        _NAME | _ON,
-        lambda o: {"revoke": {"table": o.on}},
-    ),
-    "list": ("List users and their permissions", JSON, lambda _: {}),
+    "revoke": ("Revoke a user's role, or a permission on one table", _NAME | _ON),
+    "list": ("List users and their permissions", JSON),
 }
-"""The subcommands of `user`: description, arguments, and a function that builds the request."""
+"""The subcommands of `user`, with their descriptions and arguments."""
 
 
 def _run_user(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     parser.usage = _USER_USAGE
-    add_subcommands(parser, {action: (text, flags) for action, (text, flags, _) in _USER.items()})
+    add_subcommands(parser, _USER)
     options = parser.parse_args(arguments)
 
     def change() -> int:
         admin = AdminClient(parse_and_prompt(options.url))
-        if options.action != "list":
-            admin.call("Change", user=options.name, **_USER[options.action][2](options))
-            return 0
-        users = admin.call("List")["users"]
-        if options.json:
-            print(json.dumps(users))
-            return 0
-        for user in users:
-            grants = [f"{role} {table}" for table, role in sorted(user["tables"].items())]
-            print(f"{user['user']:20}{user['role']:8}{', '.join(grants)}".rstrip())
+        match options.action:
+            case "add":
+                admin.add_user(options.name, _read_password(options.name), options.role)
+            case "passwd":
+                admin.set_password(options.name, _read_password(options.name))
+            case "remove":
+                admin.remove_user(options.name)
+            case "grant":
+                admin.grant(options.name, options.permission, options.on)
+            case "revoke":
+                admin.revoke(options.name, options.on)
+            case "list" if options.json:
+                print(json.dumps(admin.users()))
+            case "list":
+                for user in admin.users():
+                    grants = [f"{role} {table}" for table, role in sorted(user["tables"].items())]
+                    print(f"{user['user']:20}{user['role']:8}{', '.join(grants)}".rstrip())
         return 0
 
     try:

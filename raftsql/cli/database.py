@@ -15,11 +15,6 @@ from raftsql_common import routing
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError, confirm
 
-CHANGE_SECONDS: Final = 120.0
-
-CLONE_SECONDS: Final = 86_400.0
-"""Timeout for a clone, which copies a whole database. Keepalive pings detect a failed node."""
-
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     """Parse the arguments, run the subcommand, and return its exit code."""
@@ -32,14 +27,14 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
 
 
 def _create(admin: AdminClient, options: argparse.Namespace) -> Output:
-    created = admin.call("CreateDatabase", seconds=CHANGE_SECONDS, name=options.name)
-    return {"name": options.name} | created, f"created database {options.name}"
+    created = {"name": options.name, "id": admin.create_database(options.name)}
+    return created, f"created database {options.name}"
 
 
 def _clone(admin: AdminClient, options: argparse.Namespace) -> Output:
     name, source = options.name, options.source
-    created = admin.call("CreateDatabase", seconds=CLONE_SECONDS, name=name, source=source)
-    return {"name": name} | created, f"created database {name} as a copy of {source}"
+    created = {"name": name, "id": admin.create_database(name, source)}
+    return created, f"created database {name} as a copy of {source}"
 
 
 def _drop(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -48,12 +43,12 @@ def _drop(admin: AdminClient, options: argparse.Namespace) -> Output:
         if not sys.stdin.isatty():
             raise CommandError(f"dropping database {name} is permanent; pass --yes to confirm")
         confirm(f"Permanently delete database {name}, with all its data and users?")
-    admin.call("DropDatabase", seconds=CHANGE_SECONDS, name=name)
+    admin.drop_database(name)
     return {"name": name}, f"dropped database {name}"
 
 
 def _list(admin: AdminClient, options: argparse.Namespace) -> Output:
-    databases = admin.call("ListDatabases")["databases"]
+    databases = admin.databases()
     rows = [
         (d["name"], d["id"], d["leader"], round(d["size_bytes"] / (1 << 20), 1), d["problem"])
         for d in databases

@@ -7,15 +7,14 @@ leader's view of that member decides.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raftsql_common.routing import MAIN
+from raftsql_proto.responses import BlockedWrites, WriteLockHolder
+from raftsql_proto.responses import StatusResponse as Status
 from raftsql_shell.members import Member, is_silent, tolerated_failures
 from raftsql_shell.output import pluralize
 from raftsql_shell.reports import NO_LEADER, describe_holder
-
-Status: TypeAlias = dict[str, Any]
-"""The status of one node. See `StatusResponse` in admin.proto."""
 
 REPAIR_RUNBOOK: Final = "docs/operations/runbooks/divergence.md"
 
@@ -110,7 +109,11 @@ def check_databases(view: Status, statuses: Mapping[int, Status]) -> list[Databa
             problems += [f"has no voter on node {node}" for node in missing]
         else:
             problems.insert(0, "has no leader")
-        blocked = [_blocked(report) for report in reports.values() if report["blocked_writes"]]
+        blocked = [
+            _blocked(writes, r["write_lock_holder"])
+            for r in reports.values()
+            if (writes := r["blocked_writes"])
+        ]
         problems += [f"has {text}" for text in blocked]
         name, leader, size_bytes = listed["name"], newest["leader"], newest["size_bytes"]
         databases.append(DatabaseHealth(name, leader, size_bytes, problems, bool(blocked)))
@@ -126,22 +129,22 @@ def _fault(member: Member, status: Status | None) -> str:
     if status and not status["ready"]:
         return f"is not ready: {status['unready_reason']}"
     if is_silent(member):
-        return f"has not responded to the leader for {_duration(member['last_contact_ms'] / 1000)}"
+        seconds = (member["last_contact_ms"] or 0) / 1000
+        return f"has not responded to the leader for {_duration(seconds)}"
     return ""
 
 
 def _cluster_problems(leader: Status, statuses: Iterable[Status]) -> Iterator[str]:
-    if leader["blocked_writes"]:
-        yield f"database {leader['database'] or MAIN} has {_blocked(leader)}"
+    if writes := leader["blocked_writes"]:
+        blocked = _blocked(writes, leader["write_lock_holder"])
+        yield f"database {leader['database'] or MAIN} has {blocked}"
     if leader["archive"] and leader["archive"]["failure"]:
         yield f"archiving is failing: {leader['archive']['failure']}"
     if any(status["last_verify"] and not status["last_verify"]["equal"] for status in statuses):
         yield "the last verification found different data; run `raftsql verify`"
 
 
-def _blocked(report: Status) -> str:
-    """Describe the blocked writes in a node's status, or in its summary of a database."""
-    blocked, holder = report["blocked_writes"], report["write_lock_holder"]
+def _blocked(blocked: BlockedWrites, holder: WriteLockHolder | None) -> str:
     text = f"{pluralize(blocked['writers'], 'blocked writer')} for {_duration(blocked['seconds'])}"
     if holder:
         return (

@@ -6,12 +6,13 @@ import argparse
 import json
 import sys
 import time
-from typing import Any, Final
+from typing import Final
 
 from raftsql.cli import JSON, URL, YES, Flags, add_arguments
 from raftsql.cli.cluster import positive_number, report_errors
 from raftsql.cli.health import REPAIR_RUNBOOK
 from raftsql_common.routing import MAIN
+from raftsql_proto.responses import InspectResponse, MemberDatabase
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, formatted
@@ -19,9 +20,6 @@ from raftsql_shell.members import build_in, no_such_node
 from raftsql_shell.output import CommandError, confirm
 
 POLL_SECONDS: Final = 0.2
-
-REPAIR_SECONDS: Final = 30.0
-"""Timeout for logging the choice, which may include an election."""
 
 PROGRESS_SECONDS: Final = 10.0
 """Interval between reports while the nodes are replaying the log or copying the database."""
@@ -52,51 +50,53 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
 def _repair(options: argparse.Namespace) -> int:
     admin = AdminClient(parse_and_prompt(options.url))
     if options.keep is None:
-        report = admin.call("Inspect")
+        report = admin.inspect()
         advice = _advice(report)
     else:
         if not options.yes:
-            _confirm(admin.call("Inspect"), options.keep, admin.database)
-        index = admin.call("Repair", seconds=REPAIR_SECONDS, keep=options.keep)["index"]
+            _confirm(admin.inspect(), options.keep, admin.database)
+        index = admin.repair(options.keep)
         report = _wait_for_repair(admin, options.keep, index)
         advice = _summary(report, options.keep)
     others = {name: _inspect(admin.for_database(name)) for name in admin.other_databases()}
     if options.json:
-        print(json.dumps(report | ({"databases": others} if others else {}), indent=2))
+        databases = {n: {"problem": r} if isinstance(r, str) else r for n, r in others.items()}
+        print(json.dumps({**report, "databases": databases} if others else report, indent=2))
     else:
         if others:
             print(f"database {MAIN}:")
         print(f"{_describe(report)}\n{advice}")
         for name, other in others.items():
             print(_describe_other(name, other))
-    is_faulty = any("problem" in each or _faulty(each) for each in (report, *others.values()))
+    is_faulty = any(isinstance(each, str) or _faulty(each) for each in (report, *others.values()))
     return 1 if is_faulty else 0
 
 
-def _inspect(admin: AdminClient) -> dict[str, Any]:
+def _inspect(admin: AdminClient) -> InspectResponse | str:
+    """Return the state of a database's members, or the reason why it is unknown."""
     try:
-        return admin.call("Inspect")
+        return admin.inspect()
     except CommandError as error:
-        return {"problem": str(error)}
+        return str(error)
 
 
-def _describe_other(name: str, report: dict[str, Any]) -> str:
+def _describe_other(name: str, report: InspectResponse | str) -> str:
     """Describe a database other than the one in the URL."""
-    if "problem" in report:
-        return f"\ndatabase {name}: could not be checked: {report['problem']}"
+    if isinstance(report, str):
+        return f"\ndatabase {name}: could not be checked: {report}"
     if not _faulty(report):
         return f"\ndatabase {name}: {_advice(report)}"
     advice = f"put /{name} in --url, and {_advice(report)}"
     return f"\ndatabase {name}:\n{_describe(report)}\n{advice}"
 
 
-def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> dict[str, Any]:
+def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> InspectResponse:
     """Wait until every node that responds has the data that entry `index` has chosen."""
     report_at = time.monotonic() + PROGRESS_SECONDS
     while True:
-        report = admin.call("Inspect")
+        report = admin.inspect()
         responsive = [node for node in report["nodes"] if node["state"] != "unreachable"]
-        kept = {node["kept_index"] for node in responsive}
+        kept = {node["kept_index"] or 0 for node in responsive}
         if kept == {index}:
             return report
         if max(kept) > index:
@@ -117,11 +117,11 @@ def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> dict[str, Any
         time.sleep(POLL_SECONDS)
 
 
-def _faulty(report: dict[str, Any]) -> list[dict[str, Any]]:
+def _faulty(report: InspectResponse) -> list[MemberDatabase]:
     return [node for node in report["nodes"] if node["state"] in ("stuck", "damaged")]
 
 
-def _describe(report: dict[str, Any]) -> str:
+def _describe(report: InspectResponse) -> str:
     rows = [
         (
             node["node_id"],
@@ -135,9 +135,9 @@ def _describe(report: dict[str, Any]) -> str:
     table = formatted(COLUMNS, iter([rows]), DisplayOptions(mode="column", null=""))
     lines = "".join(table).splitlines()
     faulty = _faulty(report)
-    entries = {node["applied_index"] + 1: node["statement"] for node in faulty if node["statement"]}
+    entries = {(n["applied_index"] or 0) + 1: n["statement"] for n in faulty if n["statement"]}
     lines += [f"entry {index}: {_printable(sql)}" for index, sql in sorted(entries.items())]
-    lines += [f"node {node['node_id']}: {_printable(node['reason'])}" for node in faulty]
+    lines += [f"node {node['node_id']}: {_printable(node['reason'] or '')}" for node in faulty]
     return "\n".join(lines)
 
 
@@ -146,15 +146,15 @@ def _printable(text: str) -> str:
     return "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
 
 
-def _advice(report: dict[str, Any]) -> str:
+def _advice(report: InspectResponse) -> str:
     if not _faulty(report):
         return "no node that responded needs a repair"
     return f"choose whose data to keep with `raftsql repair --keep NODE`; see {REPAIR_RUNBOOK}"
 
 
-def _chosen_node(report: dict[str, Any], keep: int) -> dict[str, Any]:
+def _chosen_node(report: InspectResponse, keep: int) -> MemberDatabase:
     """Return the state of node `keep`. Raise CommandError if no node could copy its data."""
-    node: dict[str, Any] | None = next((n for n in report["nodes"] if n["node_id"] == keep), None)
+    node = next((n for n in report["nodes"] if n["node_id"] == keep), None)
     if node is None:
         raise no_such_node(keep, report["nodes"])
     if node["state"] == "unreachable":
@@ -164,7 +164,7 @@ def _chosen_node(report: dict[str, Any], keep: int) -> dict[str, Any]:
     return node
 
 
-def _confirm(report: dict[str, Any], keep: int, database: str) -> None:
+def _confirm(report: InspectResponse, keep: int, database: str) -> None:
     """Print the plan. Raise CommandError unless the user accepts it on a terminal."""
     node = _chosen_node(report, keep)
     lines = [_describe(report)]
@@ -184,7 +184,7 @@ def _confirm(report: dict[str, Any], keep: int, database: str) -> None:
     confirm(f"Keep the data of node {keep}{scope}?")
 
 
-def _summary(report: dict[str, Any], keep: int) -> str:
+def _summary(report: InspectResponse, keep: int) -> str:
     lines = [f"the cluster continues with the data of node {keep}"]
     for node in report["nodes"]:
         if node["discarded"]:

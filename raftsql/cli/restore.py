@@ -23,18 +23,17 @@ from collections.abc import Container
 from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
-import msgspec
 from blake3 import blake3
 
 from raftsql.backup.manifest import SavedUser
 from raftsql.cli import YES, add_arguments, switch
 from raftsql.cli.archive import point_in_time_flags
 from raftsql.cli.backup_files import note, note_left_out, size_and_time
-from raftsql.cli.database import CHANGE_SECONDS
 from raftsql.cli.restore_sources import Contents, File, Point, parse_source
 from raftsql.databases.catalog import MAX_DATABASES
 from raftsql.replica.database import SPARE_BYTES
 from raftsql_common.routing import MAIN
+from raftsql_proto.responses import Account
 from raftsql_shell.admin import AdminClient, Unauthenticated
 from raftsql_shell.output import CommandError, pluralize
 from raftsql_shell.restore import ask, check, upload
@@ -94,7 +93,7 @@ def _approve(
     admin: AdminClient, contents: Contents, existing: Container[str], flags: _Flags
 ) -> None:
     """Check what was read against the cluster, show it, and ask. Raises CommandError."""
-    if contents.required_login and not contents.users.get(MAIN) and not _user_names(admin):
+    if contents.required_login and not contents.users.get(MAIN) and not admin.users():
         raise CommandError(
             "the source required a login, but neither this cluster nor the restored data has an"
             " admin; add one with `raftsql user add`, or restore the users of main with --all"
@@ -136,9 +135,8 @@ def _restore_with_users(main: AdminClient, contents: Contents, flags: _Flags) ->
     if {each.origin.cluster for each in contents.backups.values()} != {main.leader()["cluster"]}:
         incomplete += " with --foreign"
     try:
-        if password and not _user_names(main):
-            add = {"password": password, "role": "ROLE_ADMIN"}
-            main.call("Change", user=TEMPORARY_ADMIN, add=add)
+        if password and not main.users():
+            main.add_user(TEMPORARY_ADMIN, password, "admin")
             main = main.as_user(TEMPORARY_ADMIN, password)
         restored = _replace_all(main, contents, existing, flags)
     except CommandError as error:
@@ -170,7 +168,7 @@ def _log_in(main: AdminClient, password: str) -> tuple[AdminClient, dict[str, in
     """Return a client that the cluster accepts, and the size of each database."""
 
     def sizes(admin: AdminClient) -> dict[str, int]:
-        return {d["name"]: d["size_bytes"] for d in admin.call("ListDatabases")["databases"]}
+        return {d["name"]: d["size_bytes"] for d in admin.databases()}
 
     try:
         return main, sizes(main)
@@ -192,7 +190,7 @@ def _check_capacity(main: AdminClient, contents: Contents, existing: dict[str, i
         size = backup.path.stat().st_size
         needed = max(needed, growth + size + SPARE_BYTES)
         growth += max(size - existing.get(name, 0), 0)
-    for node, available in main.call("ListSpace")["available_bytes"].items():
+    for node, available in main.available_bytes().items():
         if available < needed:
             raise CommandError(
                 f"not enough disk space, so nothing was changed: node {node} needs"
@@ -205,12 +203,12 @@ def _replace_all(
 ) -> list[dict[str, Any]]:
     """Replace the data and then the users of each database, and return the results."""
     clients = [main.for_database(name) for name in contents.backups]
-    requires_login, results = bool(_user_names(main)), list[dict[str, Any]]()
+    requires_login, results = bool(main.users()), list[dict[str, Any]]()
     for admin, (name, backup) in zip(clients, contents.backups.items(), strict=True):
         try:
             if name not in existing:
-                main.call("CreateDatabase", seconds=CHANGE_SECONDS, name=name)
-            if requires_login and not _user_names(admin):
+                main.create_database(name)
+            if requires_login and not admin.users():
                 raise CommandError("it has not received the admins of main yet")
             index = upload(admin, backup.path).index
         except CommandError as error:
@@ -225,28 +223,19 @@ def _replace_all(
             if (users := contents.users[admin.database]) or admin.database != MAIN:
                 result["users"] = _replace_users(admin, users)
     if main.user == TEMPORARY_ADMIN:
-        main.call("Change", user=TEMPORARY_ADMIN, remove=True)
+        main.remove_user(TEMPORARY_ADMIN)
     return results
 
 
 def _replace_users(admin: AdminClient, users: list[SavedUser]) -> int:
     """Replace a database's users, name those that differ from the backup, and count the others."""
-    saved = {user.name: user for user in users if user.name != TEMPORARY_ADMIN}
-    accounts = [
-        {
-            "name": user.name,
-            "verifier": user.verifier,
-            "role": f"ROLE_{user.role.upper()}",
-            "tables": {table: f"ROLE_{role.upper()}" for table, role in user.tables.items()},
-        }
-        for user in saved.values()
-    ]
-    before = _export_users(admin)
-    admin.call("ImportUsers", accounts=accounts)
-    after = _export_users(admin)
-    if removed := sorted(before.keys() - after.keys() - {TEMPORARY_ADMIN}):
+    saved = {user.name: _account(user) for user in users if user.name != TEMPORARY_ADMIN}
+    before = {account["name"] for account in admin.export_users()}
+    admin.import_users(saved.values())
+    after = {account["name"]: account for account in admin.export_users()}
+    if removed := sorted(before - after.keys() - {TEMPORARY_ADMIN}):
         note(f"removed users of {admin.database} that the backup lacks: {', '.join(removed)}")
-    kept = [name for name, user in saved.items() if after.get(name) != msgspec.structs.asdict(user)]
+    kept = [name for name, user in saved.items() if after.get(name) != user]
     for name in kept:
         reason = "it runs this restore" if admin.database == MAIN else "it is an admin of main"
         note(
@@ -255,9 +244,5 @@ def _replace_users(admin: AdminClient, users: list[SavedUser]) -> int:
     return len(saved) - len(kept)
 
 
-def _export_users(admin: AdminClient) -> dict[str, dict[str, Any]]:
-    return {account["name"]: account for account in admin.call("ExportUsers")["accounts"]}
-
-
-def _user_names(admin: AdminClient) -> list[str]:
-    return [user["user"] for user in admin.call("List")["users"]]
+def _account(user: SavedUser) -> Account:
+    return Account(name=user.name, verifier=user.verifier, role=user.role, tables={**user.tables})

@@ -235,7 +235,7 @@ class ClusterArchive(NamedTuple):
             note(
                 "this is the cluster's own archive; for a lost cluster, check --from and --cluster"
             )
-        for database in main.call("ListDatabases")["databases"]:
+        for database in main.databases():
             if database["name"] == MAIN or self.selection.includes(database["name"]):
                 wait_until_archived(main.for_database(database["name"]), self.at_ms)
 

@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import grpc
 from blake3 import blake3
@@ -29,7 +29,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftsql_common import routing
 from raftsql_driver.network.protocol import Login
-from raftsql_proto import admin_pb2, databases_pb2, users_pb2
+from raftsql_proto import admin_pb2, databases_pb2, responses, users_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_proto.databases_pb2_grpc import CatalogStub
 from raftsql_proto.users_pb2_grpc import UsersStub
@@ -39,7 +39,7 @@ from raftsql_shell.channels import (
     load_credentials,
     open_channel,
 )
-from raftsql_shell.members import Roster, no_such_node
+from raftsql_shell.members import Member, Roster, no_such_node
 from raftsql_shell.messages import to_dict
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import NO_LEADER
@@ -58,6 +58,12 @@ TRANSFER_SECONDS: Final = 80.0
 VERIFY_SECONDS: Final = 600.0
 SNAPSHOT_SECONDS: Final = 600.0
 """Timeout for a snapshot, which may have to write a gigabyte of changes to disk."""
+MEMBER_SECONDS: Final = 30.0
+REPAIR_SECONDS: Final = 30.0
+"""Timeout for logging an operator's choice, which may include an election."""
+CATALOG_SECONDS: Final = 120.0
+CLONE_SECONDS: Final = 86_400.0
+"""Timeout for a clone, which copies a whole database. Keepalive pings detect a failed node."""
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _LOGIN_REJECTED: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 _CATALOG_CHANGES: Final = frozenset({"CreateDatabase", "DropDatabase"})
@@ -79,13 +85,20 @@ class NodeStatus:
 
     address: str
     """The node's address in the URL, or its advertised address if the request was relayed."""
-    state: dict[str, Any] = field(default_factory=dict)
-    """The status that the node reported, or an empty dict if the request failed."""
+    state: responses.StatusResponse | None = None
+    """The status that the node reported, or None if the request failed."""
     problem: str = ""
     """The reason why the request failed."""
     timed_out: bool = False
     """Whether the request timed out, which can mean that the node is only busy."""
     latency_s: float = 0.0
+
+
+class Reply(NamedTuple):
+    """The status of a node that responded. `address` is as in `NodeStatus`."""
+
+    address: str
+    state: responses.StatusResponse
 
 
 class Unreachable(CommandError):
@@ -174,28 +187,28 @@ class AdminClient:
             status.timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         return status
 
-    def leader(self) -> dict[str, Any]:
+    def leader(self) -> responses.StatusResponse:
         """Return the leader's status. If the leader is unreachable, return another node's
         status."""
         return self.closest_to_leader(self.statuses()).state
 
-    def closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
+    def closest_to_leader(self, statuses: list[NodeStatus]) -> Reply:
         """Return the status of the leader if it responded.
 
         Otherwise, return the status of another node, preferring a node that knows the leader's
         address.
         """
-        responded = [status for status in statuses if status.state]
+        responded = _replies(statuses)
         if not responded:  # Try again with a longer timeout, or raise the reason for the failure.
             responded = [self.first_node()]
         leaders = [status for status in responded if status.state["role"] == "leader"]
         followers = [status for status in responded if status.state["leader_address"]]
-        joined = [status for status in responded if status.state.get("members")] or responded
+        joined = [status for status in responded if status.state["members"]] or responded
         return max(leaders or followers or joined[:1], key=lambda status: status.state["term"])
 
-    def first_node(self) -> NodeStatus:
+    def first_node(self) -> Reply:
         """Return the status of the first node in the URL that responds."""
-        return NodeStatus(*self._call_any("Status", self._nodes, CALL_SECONDS, {}))
+        return Reply(*self._call_any("Status", self._nodes, CALL_SECONDS, {}))
 
     def other_databases(self, member: str = "") -> list[str]:
         """Return the databases besides `main`, according to `member` or else the leader.
@@ -204,7 +217,7 @@ class AdminClient:
         """
         if self.database != routing.MAIN:
             return []
-        status = self.call("Status", member=member) if member else self.leader()
+        status = self.node_status(member=member) if member else self.leader()
         return [database["name"] for database in status["databases"]]
 
     def roster(self) -> Roster:
@@ -216,13 +229,13 @@ class AdminClient:
     def address_of(self, node: int) -> str:
         """Return the advertised address of a node, which selects it as the `member` of a call."""
         statuses = self.statuses()
-        for status in statuses:
-            if status.state.get("node_id") == node:
-                return str(status.state["address"])
+        for _, state in _replies(statuses):
+            if state["node_id"] == node:
+                return state["address"]
         members = {m["node_id"]: m for m in self.closest_to_leader(statuses).state["members"]}
         if node not in members:
             raise no_such_node(node, list(members.values()))
-        address: str = members[node]["address"]
+        address = members[node]["address"]
         if any(status.address == address and status.timed_out for status in statuses):
             return address  # The node may only be busy.
         raise Unreachable(
@@ -230,27 +243,123 @@ class AdminClient:
             "address for it to the URL"
         )
 
+    # The unary calls. They raise the errors of `call`, and the .proto files describe their fields.
+
+    def node_status(
+        self, at: str = "", *, member: str = "", seconds: float = CALL_SECONDS
+    ) -> responses.StatusResponse:
+        """Return the status of one node. Unlike `status`, raise an error if that fails."""
+        return cast(
+            responses.StatusResponse, self.call("Status", at, seconds=seconds, member=member)
+        )
+
+    def metrics(self, at: str) -> str:
+        return str(self.call("Metrics", at)["text"])
+
+    def statements(self) -> responses.StatementsResponse:
+        return cast(responses.StatementsResponse, self.call("Statements"))
+
+    def reset_statements(self) -> responses.ResetStatementsResponse:
+        return cast(responses.ResetStatementsResponse, self.call("ResetStatements"))
+
+    def activity(self) -> responses.ActivityResponse:
+        return cast(responses.ActivityResponse, self.call("Activity"))
+
+    def unlock(self, number: int) -> responses.UnlockResponse:
+        return cast(responses.UnlockResponse, self.call("Unlock", id=number))
+
+    def clock(self, *, reset: bool) -> responses.ClockResponse:
+        return cast(responses.ClockResponse, self.call("Clock", set=reset))
+
+    def set_role(self, node: int, *, learner: bool, force: bool = False) -> list[Member]:
+        """Make a member a learner or a voter, and return all members."""
+        return self._change_member("SetMemberRole", node=node, learner=learner, force=force)
+
+    def remove_member(self, node: int, *, force: bool = False) -> list[Member]:
+        """Remove a member, and return the others."""
+        return self._change_member("RemoveMember", node=node, force=force)
+
+    def _change_member(self, method: str, **fields: int) -> list[Member]:
+        return list(self.call(method, seconds=MEMBER_SECONDS, **fields)["members"])
+
     def transfer(self, node: int) -> int:
         """Transfer leadership to a node, or to any voter if `node` is 0. Return the new leader."""
         return int(self.call("Transfer", seconds=TRANSFER_SECONDS, node=node)["leader"])
 
-    def verify(self, seconds: float = VERIFY_SECONDS) -> dict[str, Any]:
+    def verify(self, seconds: float = VERIFY_SECONDS) -> responses.VerifyResponse:
         """Compare the data on all nodes, waiting at most `seconds` for the slowest node."""
-        timeout_ms = int(seconds * 1000)
         # A node that forwards a call keeps a tenth of the call's time for itself.
-        return self.call("Verify", seconds=1.2 * seconds + 5, timeout_ms=timeout_ms)
+        report = self.call("Verify", seconds=1.2 * seconds + 5, timeout_ms=int(seconds * 1000))
+        return cast(responses.VerifyResponse, report)
 
-    def restore_target(self) -> admin_pb2.RestoreTargetResponse:
-        """Return what a restore of the database would replace."""
-        return admin_pb2.RestoreTargetResponse(**self.call("RestoreTarget"))
+    def inspect(self) -> responses.InspectResponse:
+        return cast(responses.InspectResponse, self.call("Inspect"))
 
-    def snapshot(self, member: str = "") -> dict[str, Any]:
+    def repair(self, keep: int) -> int:
+        """Choose the node whose data to keep, and return the log index of the choice."""
+        return int(self.call("Repair", seconds=REPAIR_SECONDS, keep=keep)["index"])
+
+    def restore_target(self) -> responses.RestoreTargetResponse:
+        return cast(responses.RestoreTargetResponse, self.call("RestoreTarget"))
+
+    def snapshot(self, member: str = "") -> responses.CompactResponse:
         """Take a snapshot on a member, or on the first node that responds."""
-        return self.call("Compact", seconds=SNAPSHOT_SECONDS, member=member)
+        response = self.call("Compact", seconds=SNAPSHOT_SECONDS, member=member)
+        return cast(responses.CompactResponse, response)
+
+    def databases(self) -> list[responses.DatabaseSummary]:
+        return list(self.call("ListDatabases")["databases"])
+
+    def create_database(self, name: str, source: str = "") -> str:
+        """Create an empty database or a clone of `source`, and return its ID."""
+        seconds = CLONE_SECONDS if source else CATALOG_SECONDS
+        return str(self.call("CreateDatabase", seconds=seconds, name=name, source=source)["id"])
+
+    def drop_database(self, name: str) -> None:
+        self.call("DropDatabase", seconds=CATALOG_SECONDS, name=name)
+
+    def available_bytes(self) -> dict[int, int]:
+        """Return the disk space that a restore may use, by node ID."""
+        return dict(self.call("ListSpace")["available_bytes"])
+
+    def users(self) -> list[responses.UserPermissions]:
+        return list(self.call("List")["users"])
+
+    def add_user(self, user: str, password: str, role: str) -> None:
+        self.call("Change", user=user, add={"password": password, "role": _role(role)})
+
+    def set_password(self, user: str, password: str) -> None:
+        self.call("Change", user=user, password=password)
+
+    def remove_user(self, user: str) -> None:
+        self.call("Change", user=user, remove=True)
+
+    def grant(self, user: str, role: str, table: str = "") -> None:
+        self.call("Change", user=user, grant={"role": _role(role), "table": table})
+
+    def revoke(self, user: str, table: str = "") -> None:
+        self.call("Change", user=user, revoke={"table": table})
+
+    def export_users(self, member: str = "") -> list[responses.Account]:
+        """Return the users with their verifiers. Those of a `member` may be stale."""
+        return list(self.call("ExportUsers", member=member, stale=bool(member))["accounts"])
+
+    def import_users(self, accounts: Iterable[responses.Account]) -> None:
+        """Replace the users, except the caller and the admins that come from `main`."""
+        messages = [
+            users_pb2.Account(
+                name=account["name"],
+                verifier=account["verifier"],
+                role=_role(account["role"]),
+                tables={table: _role(role) for table, role in account["tables"].items()},
+            )
+            for account in accounts
+        ]
+        self.call("ImportUsers", accounts=messages)
 
     def call(
         self, method: str, at: str = "", /, *, seconds: float = CALL_SECONDS, **fields: Any
-    ) -> dict[str, Any]:
+    ) -> Any:
         """Call a unary RPC with `fields` as the request, and return the response as a dict.
 
         `at` is the address of the node to call. If `at` is empty, the URL's nodes are tried in
@@ -271,7 +380,7 @@ class AdminClient:
 
     def _call_once(
         self, method: str, node: str, seconds: float, fields: dict[str, Any], *, check: str
-    ) -> dict[str, Any]:
+    ) -> Any:
         """Call only one node. `check` is the command that shows an unknown outcome."""
         try:
             return self._call_any(method, [node], seconds, fields)[1]
@@ -283,7 +392,7 @@ class AdminClient:
 
     def _call_any(
         self, method: str, nodes: list[str], seconds: float, fields: dict[str, Any]
-    ) -> tuple[str, dict[str, Any]]:
+    ) -> tuple[str, Any]:
         """Call the nodes in turn until a node responds, and return that node's address and
         response."""
         request = GetMessageClass(_METHODS[method].input_type)(**fields)
@@ -350,7 +459,7 @@ class AdminClient:
         if len(self._nodes) == 1:
             return self._nodes[0]
         statuses = self._query_all()
-        own = (status for status in statuses if status.state.get("address") == member)
+        own = (reply for reply in _replies(statuses) if reply.state["address"] == member)
         return (next(own, None) or self.closest_to_leader(statuses)).address
 
     def _entry_node(self) -> str:
@@ -438,6 +547,14 @@ class AdminClient:
             response = users.Login(request, LOGIN_SECONDS, metadata)
         login.check(response.signature)
         return response
+
+
+def _replies(statuses: list[NodeStatus]) -> list[Reply]:
+    return [Reply(status.address, status.state) for status in statuses if status.state]
+
+
+def _role(name: str) -> users_pb2.Role:
+    return cast(users_pb2.Role, users_pb2.Role.Value(f"ROLE_{name.upper()}"))
 
 
 def _in_parallel(query: Callable[[str], NodeStatus], addresses: list[str]) -> list[NodeStatus]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypeAlias
 
+from raftsql_proto.responses import MemberDatabase, MemberStatus, StatusResponse
 from raftsql_shell.formats import Row
 from raftsql_shell.output import CommandError, confirm, pluralize
 
-Member: TypeAlias = dict[str, Any]
-"""A member as a node reports it. See `MemberStatus` in admin.proto."""
+Member: TypeAlias = MemberStatus
 
 MEMBER_COLUMNS: Final = ("node", "address", "role", "match", "version", "build", "last contact ms")
 
@@ -16,7 +17,7 @@ SILENT_MS: Final = 1_000
 """The time without a message after which a member is presumed to be down."""
 
 
-def member_rows(members: list[Member]) -> list[Row]:
+def member_rows(members: Sequence[Member]) -> list[Row]:
     """Return a row of MEMBER_COLUMNS for each member. Unknown values are None."""
     return [
         (
@@ -32,16 +33,20 @@ def member_rows(members: list[Member]) -> list[Row]:
     ]
 
 
+class RosterMember(MemberStatus):
+    missing_databases: list[str]
+    """The databases in which the member should vote, but doesn't."""
+
+
 class Roster(NamedTuple):
     """The members of `main`, and how the voters of the other databases differ from them."""
 
-    members: list[Member]
-    """Each member has `missing_databases`: those in which it should vote, but doesn't."""
+    members: list[RosterMember]
     databases: list[str]
     problems: list[str]
 
     @classmethod
-    def of(cls, view: dict[str, Any], statuses: list[dict[str, Any]]) -> Roster:
+    def of(cls, view: StatusResponse, statuses: list[StatusResponse]) -> Roster:
         """Combine the status of the leader, or another `view`, with that of every known node."""
         voters = {member["node_id"] for member in view["members"] if member["voter"]}
         missing, problems = {}, []
@@ -54,16 +59,17 @@ class Roster(NamedTuple):
                 if report["id"] == listed["id"]
             }
             ready = [report for report in reports.values() if report["ready"]]
-            newest = max(ready, key=lambda report: report["term"], default={"voters": ()})
+            newest = max(ready, key=lambda report: report["term"], default=None)
+            voting = {*newest["voters"]} if newest else set()
             unready = {node for node, report in reports.items() if not report["ready"]}
-            missing[name] = voters - ({*newest["voters"]} - unready)
+            missing[name] = voters - (voting - unready)
             if missing[name]:
                 problems.append(f"database {name} has no working voter on {_nodes(missing[name])}")
-            if extra := {*newest["voters"]} - voters:
+            if extra := voting - voters:
                 problems.append(f"database {name} still needs the vote of {_nodes(extra)}")
         members = [
-            member | {"missing_databases": [n for n in missing if member["node_id"] in missing[n]]}
-            for member in view["members"]
+            RosterMember(**m, missing_databases=[n for n in missing if m["node_id"] in missing[n]])
+            for m in view["members"]
         ]
         return cls(members, list(missing), problems)
 
@@ -94,7 +100,7 @@ def tolerated_failures(voters: int, working: int) -> int:
     return working - (voters // 2 + 1)
 
 
-def confirm_removal(status: dict[str, Any], node: int) -> None:
+def confirm_removal(status: StatusResponse, node: int) -> None:
     """Ask the user whether to remove a node, with a warning if no fault tolerance would remain.
 
     `status` is the leader's status, if possible.
@@ -131,6 +137,6 @@ def _risk(members: list[Member]) -> str:
     return f"{pluralize(len(voters), 'voter')}{down} and no fault tolerance"
 
 
-def no_such_node(node: int, members: list[Member]) -> CommandError:
+def no_such_node(node: int, members: Sequence[Member | MemberDatabase]) -> CommandError:
     node_ids = ", ".join(str(member["node_id"]) for member in members) or "not known yet"
     return CommandError(f"no such node: {node}; the members are {node_ids}")

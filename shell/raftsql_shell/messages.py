@@ -12,11 +12,12 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 
-def to_dict(message: Message) -> dict[str, Any]:
+def to_dict(message: Message) -> Any:
     """Return every field of a message, in the order of the .proto file.
 
     An unset optional field or submessage becomes None. An enum value becomes the last word of its
-    name in lowercase, and a timestamp becomes an RFC 3339 string.
+    name in lowercase, and a timestamp becomes an RFC 3339 string. `raftsql_proto.responses` has the
+    types of the results.
     """
     return {field.name: _field(message, field) for field in message.DESCRIPTOR.fields}
 

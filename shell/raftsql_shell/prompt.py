@@ -208,7 +208,7 @@ class Prompt:
 
     def _nodes(self) -> list[str]:
         status = self.monitor.status
-        members = status.state.get("members", ()) if status else ()
+        members = status.state["members"] if status and status.state else ()
         return [str(member["node_id"]) for member in members]
 
     def _names(self) -> list[str]:
@@ -423,7 +423,7 @@ def changes(
         # After a failure, the driver may choose another node than the last poll did.
         cause = "" if status_of(before.address).state else f"{before.address} is not responding; "
         messages.append(f"{cause}switched to {node} at {after.address}")
-    old_leader, leader = old.get("leader"), new.get("leader")
+    old_leader, leader = old["leader"] if old else None, new["leader"]
     if leader is None and old_leader is not None:
         messages.append("the cluster has no leader")
     elif leader != old_leader:
@@ -437,15 +437,15 @@ def status_line(status: NodeStatus | None, client: Client, seconds: float, width
     Fields are added in order of importance if they fit in `width`.
     """
     fields = ["IN TRANSACTION"] if client.connection.in_transaction else []
-    state = status.state if status else {}
-    leader = state.get("leader")
+    state = status.state if status else None
+    leader = state["leader"] if state else None
     if status and not state:
         fields.append("DISCONNECTED")
     elif state and leader is None:
         fields.append("NO LEADER")
     fields.append(client.address.database)
     fields.append(f"node {state['node_id']} {status.address}" if status and state else client.node)
-    if leader is not None:
+    if state and leader is not None:
         fields.append("leader" if leader == state["node_id"] else f"leader: node {leader}")
         fields.append(f"term {state['term']}")
     fields.append(client.connection.consistency)

@@ -6,12 +6,14 @@ This module doesn't import grpcio, so the shell can load its commands without it
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
+
+from raftsql_proto.responses import VerifyResponse, WriteLockHolder
 
 NO_LEADER: Final = "no leader is known; is a majority of the nodes running?"
 
 
-def describe_holder(holder: dict[str, Any]) -> str:
+def describe_holder(holder: WriteLockHolder) -> str:
     """Describe the transaction that holds the write lock.
 
     The node omits the client and the statement if the user lacks permission to see them.
@@ -32,7 +34,7 @@ def only_main(others: list[str], hint: str) -> list[str]:
     return [f"this covers only the database main, not {', '.join(others)}; {hint}"]
 
 
-def differences(report: dict[str, Any]) -> Iterator[str]:
+def differences(report: VerifyResponse) -> Iterator[str]:
     """Yield a line for each table that differs between nodes in a `verify` report."""
     for difference in report["differences"]:
         subject = "the schema" if difference["table"] is None else f"table {difference['table']}"

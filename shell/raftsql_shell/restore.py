@@ -21,7 +21,8 @@ from raftsql_shell.formats import format_value
 from raftsql_shell.output import CommandError, Progress, confirm
 
 if TYPE_CHECKING:
-    from raftsql_proto.admin_pb2 import RestoreProgress, RestoreTargetResponse
+    from raftsql_proto.admin_pb2 import RestoreProgress
+    from raftsql_proto.responses import RestoreTargetResponse
     from raftsql_shell.admin import AdminClient
 
 PART_BYTES: Final = 960 << 10
@@ -53,9 +54,9 @@ class Backup(NamedTuple):
         return format_value(f"{self.name} ({', '.join(fields)})", "")
 
     def belongs_to(self, database: str, target: RestoreTargetResponse) -> bool:
-        if self.database_id and self.database_id == target.database_id:
+        if self.database_id and self.database_id == target["database_id"]:
             return True
-        return (self.origin.cluster, self.origin.database) == (target.cluster, database)
+        return (self.origin.cluster, self.origin.database) == (target["cluster"], database)
 
 
 def read_file(path: Path, name: str) -> Backup:
@@ -89,11 +90,11 @@ def check(
     `backups` has the replacement for each database. Those that are not `existing` will be created.
     Raises CommandError if any database must not be replaced.
     """
-    cluster, refused = admin.restore_target().cluster, []
+    cluster, refused = admin.restore_target()["cluster"], []
     for database, backup in backups.items():
         if database in existing and not foreign:
             target = admin.for_database(database).restore_target()
-            if target.has_tables and not backup.belongs_to(database, target):
+            if target["has_tables"] and not backup.belongs_to(database, target):
                 refused.append(f"  {database} has tables, but the source is {backup}\n")
     where = f"cluster {cluster} at {','.join(admin.address.nodes)}"
     if refused:

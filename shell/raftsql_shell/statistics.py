@@ -5,14 +5,21 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
+from raftsql_proto.responses import (
+    ActivityResponse,
+    ResetStatementsResponse,
+    StatementsResponse,
+    StatementStatistics,
+    UnlockResponse,
+)
 from raftsql_shell.formats import Row
 from raftsql_shell.output import CommandError, pluralize
 from raftsql_shell.reports import describe_holder
 
-Report: TypeAlias = dict[str, Any]
-"""A response or one of its items. The fields are documented in admin.proto."""
+Report: TypeAlias = StatementsResponse | ResetStatementsResponse | ActivityResponse | UnlockResponse
+"""A response that combines those of all nodes."""
 
 SORT_KEYS: Final = {
     "total": "total_ms",
@@ -47,20 +54,20 @@ NO_ACTIVITY: Final = "no statement is running, and no transaction is open"
 _STATES: Final = {"waiting": "waiting for lock", "locking": "holding lock"}
 
 
-def ranked(report: Report, order: str) -> list[Report]:
+def ranked(report: StatementsResponse, order: str) -> list[StatementStatistics]:
     """Return the statements in descending order. Raises CommandError if `order` is unknown."""
     if order not in SORT_KEYS:
         raise CommandError(f"unknown order: {order!r}; use one of {', '.join(SORT_KEYS)}")
     return sorted(report["statements"], key=itemgetter(SORT_KEYS[order]), reverse=True)
 
 
-def _shown(statements: list[Report]) -> list[Report]:
+def _shown(statements: list[StatementStatistics]) -> list[StatementStatistics]:
     """Return the first statements, and those that cost little but delay others with the lock."""
     idle = [each for each in statements[MAX_SHOWN:] if each["lock_idle_ms"] >= 1_000]
     return statements[:MAX_SHOWN] + idle[:MAX_SHOWN]
 
 
-def statement_rows(statements: list[Report]) -> list[Row]:
+def statement_rows(statements: list[StatementStatistics]) -> list[Row]:
     """Return STATEMENT_COLUMNS for the first statements."""
     return [
         (
@@ -72,7 +79,7 @@ def statement_rows(statements: list[Report]) -> list[Row]:
     ]  # fmt: skip
 
 
-def notes(statement: Report) -> Iterator[str]:
+def notes(statement: StatementStatistics) -> Iterator[str]:
     """Yield what may be wrong with a statement."""
     if statement["scans"]:
         yield f"scans all of {', '.join(statement['scans'])}"
@@ -100,17 +107,19 @@ def folded(rows: list[Row]) -> Iterator[Row]:
             yield *[None] * len(numbers), line
 
 
-def statement_summary(statements: list[Report], since: str, database: str) -> str:
+def statement_summary(
+    statements: list[StatementStatistics], since: str | None, database: str
+) -> str:
     """Return the line below the table, which says what the table includes."""
     shown = len(_shown(statements))
     count = pluralize(len(statements), "statement")
     if shown < len(statements):
         count = f"{shown} of {count}"
-    time = since[:19].replace("T", " ")
+    time = (since or "")[:19].replace("T", " ")
     return f"{count} in database {database} since {time} UTC; local reads are not included"
 
 
-def activity_rows(report: Report) -> list[Row]:
+def activity_rows(report: ActivityResponse) -> list[Row]:
     return [
         (
             a["id"], a["kind"], _STATES.get(a["state"], a["state"]), a["seconds"], a["node_id"],
@@ -141,7 +150,7 @@ def describe_reset(report: Report, database: str) -> str:
     return f"the statistics of database {database} were reset"
 
 
-def describe_unlock(report: Report, number: int) -> str:
+def describe_unlock(report: UnlockResponse, number: int) -> str:
     """Describe what Unlock did for the ID `number`. Raises CommandError if the ID had no match."""
     if holder := report["rolled_back"]:
         return f"rolled back: {describe_holder(holder)}"

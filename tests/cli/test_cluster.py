@@ -237,8 +237,8 @@ def test_backup_follows_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_admin_client_prefers_node_that_knows_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that knows no leader may have been removed or partitioned from the cluster."""
     states = [
-        {"address": "a:1", "term": 3, "role": "candidate", "leader_address": None},
-        {"address": "b:1", "term": 2, "role": "follower", "leader_address": "c:1"},
+        {"address": "a:1", "term": 3, "role": "candidate", "leader_address": None, "members": []},
+        {"address": "b:1", "term": 2, "role": "follower", "leader_address": "c:1", "members": []},
     ]
     client = AdminClient(parse("raftsql://a:1,b:1/"))
     monkeypatch.setattr(client, "statuses", lambda: [NodeStatus("", state) for state in states])

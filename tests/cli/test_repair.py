@@ -30,10 +30,11 @@ class Cluster:
     def other_databases(self) -> list[str]:
         return []
 
-    def call(self, method: str, **fields: Any) -> dict[str, Any]:
-        if method == "Repair":
-            self.choices.append(fields["keep"])
-            return {"index": CHOICE_INDEX}
+    def repair(self, keep: int) -> int:
+        self.choices.append(keep)
+        return CHOICE_INDEX
+
+    def inspect(self) -> Any:
         states, kept = (self.after, self.kept_index) if self.choices else (self.before, 0)
         common = {"applied_index": 9, "kept_index": kept, "reason": "it differs"}
         nodes = [common | {"node_id": n, "state": state} for n, state in enumerate(states, 1)]

@@ -64,7 +64,7 @@ class Databases(Secured):
         admin = self.admin("main")
 
         def is_healthy() -> bool:
-            reports = [d for s in admin.statuses() for d in s.state.get("databases", ())]
+            reports = [d for s in admin.statuses() if s.state for d in s.state["databases"]]
             healthy = [d["name"] for d in reports if not d["problem"] and len(d["voters"]) == 3]
             return healthy.count(name) == 3
 

@@ -110,7 +110,7 @@ async def activity(request: ConsoleRequest) -> Response:
     return _report(report, "activities")
 
 
-def _report(report: statistics.Report, items: str) -> Response:
+def _report(report: Any, items: str) -> Response:
     for item in report[items]:
         item["short_sql"] = statistics.abbreviated(item["sql"])
     return JsonResponse(report | {"warning": statistics.partial_warning(report) or None})

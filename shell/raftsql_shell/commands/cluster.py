@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftsql_shell import statistics
@@ -41,7 +42,7 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
         shell.note(f"database {admin.database}")
         shell.table(STATUS_COLUMNS, status_rows(statuses), blank=True)
         for node in statuses:
-            if holder := node.state.get("write_lock_holder"):
+            if node.state and (holder := node.state["write_lock_holder"]):
                 shell.note(f"the write lock is held by {describe_holder(holder)}")
 
     admin = shell.client.admin
@@ -53,12 +54,9 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
 
 def status_rows(statuses: list[NodeStatus]) -> list[Row]:
     """Return a table row for each node. Lag is relative to the highest known commit index."""
-    committed = max((status.state.get("commit_index") or 0 for status in statuses), default=0)
-    node_ids = {
-        member["address"]: member["node_id"]
-        for status in statuses
-        for member in status.state.get("members", ())
-    }
+    states = [status.state for status in statuses if status.state]
+    committed = max((state["commit_index"] for state in states), default=0)
+    node_ids = {each["address"]: each["node_id"] for state in states for each in state["members"]}
     rows: list[Row] = []
     for status in statuses:
         state = status.state
@@ -66,14 +64,14 @@ def status_rows(statuses: list[NodeStatus]) -> list[Row]:
             node_id = node_ids.get(status.address)
             rows.append((node_id, status.address, f"({status.problem})", None, None, None, None))
             continue
-        applied = state.get("applied_index") or 0
+        applied = state["applied_index"]
         lag, latency_ms = max(0, committed - applied), round(status.latency_s * 1000, 1)
-        node, role, term = state.get("node_id"), state.get("role"), state.get("term")
+        node, role, term = state["node_id"], state["role"], state["term"]
         rows.append((node, state["address"], role, term, applied, lag, latency_ms))
     return sorted(rows, key=lambda row: (row[0] is None, row[0] or 0, row[1]))
 
 
-def _show_members(shell: Shell, members: list[Member]) -> None:
+def _show_members(shell: Shell, members: Sequence[Member]) -> None:
     shell.table(MEMBER_COLUMNS, member_rows(members), blank=True)
 
 
@@ -94,7 +92,7 @@ def members(shell: Shell) -> None:
 def leader(shell: Shell) -> None:
     """Show the leader and its term."""
     state = shell.client.admin.leader()
-    if not state.get("leader"):
+    if not state["leader"]:
         raise CommandError(NO_LEADER)
     row = (state["leader"], state["leader_address"], state["term"])
     shell.table(("node", "address", "term"), [row])
@@ -117,9 +115,9 @@ def statements(shell: Shell, order: str = "total") -> None:
     """
     admin = shell.client.admin
     if order == "--reset":
-        shell.note(statistics.describe_reset(admin.call("ResetStatements"), admin.database))
+        shell.note(statistics.describe_reset(admin.reset_statements(), admin.database))
         return
-    report = admin.call("Statements")
+    report = admin.statements()
     ranked = statistics.ranked(report, order)
     if ranked:
         shell.table(statistics.STATEMENT_COLUMNS, statistics.statement_rows(ranked))
@@ -135,7 +133,7 @@ def activity(shell: Shell) -> None:
 
     Use `.unlock ID` to cancel one. This command requires the admin role.
     """
-    report = shell.client.admin.call("Activity")
+    report = shell.client.admin.activity()
     if rows := statistics.activity_rows(report):
         shell.table(statistics.ACTIVITY_COLUMNS, rows, blank=True)
     else:
@@ -154,7 +152,7 @@ def unlock(shell: Shell, number: str = "0") -> None:
     """
     if not number.isdecimal() or len(number) > 16:
         raise CommandError(f"invalid ID: {number!r}; .activity lists the IDs")
-    report = shell.client.admin.call("Unlock", id=int(number))
+    report = shell.client.admin.unlock(int(number))
     shell.note(statistics.describe_unlock(report, int(number)))
     _note_left_out(shell, "each database has its own write lock")
 
@@ -165,8 +163,7 @@ def promote(shell: Shell, node: str) -> None:
 
     To add a new node to the cluster, start it with `raftsql serve --join ADDRESS`.
     """
-    response = shell.client.admin.call("SetMemberRole", node=_parse_node_id(node))
-    _show_members(shell, response["members"])
+    _show_members(shell, shell.client.admin.set_role(_parse_node_id(node), learner=False))
 
 
 @command(".demote NODE")
@@ -175,8 +172,7 @@ def demote(shell: Shell, node: str) -> None:
 
     A learner receives all data and serves reads, but does not count toward the majority.
     """
-    response = shell.client.admin.call("SetMemberRole", node=_parse_node_id(node), learner=True)
-    _show_members(shell, response["members"])
+    _show_members(shell, shell.client.admin.set_role(_parse_node_id(node), learner=True))
 
 
 @command(".remove NODE [--yes]")
@@ -191,7 +187,7 @@ def remove(shell: Shell, node: str, yes: str = "") -> None:
         if not shell.interactive:
             raise CommandError(f"removing node {node_id} is permanent; add --yes to confirm")
         confirm_removal(shell.client.admin.main.leader(), node_id)
-    remaining = shell.client.admin.call("RemoveMember", node=node_id)["members"]
+    remaining = shell.client.admin.remove_member(node_id)
     _show_members(shell, remaining)
     if yes and (warning := tolerance_warning(remaining)):
         shell.note(warning)
@@ -210,7 +206,7 @@ def snapshot(shell: Shell, node_id: str = "") -> None:
     if node_id:
         node = admin.address_of(_parse_node_id(node_id))
     else:
-        node = admin.call("Status", shell.client.node)["address"]
+        node = admin.node_status(shell.client.node)["address"]
     response = admin.snapshot(node)
     row = (node, response["durable_index"], response["compacted_index"])
     shell.table(("node", "snapshot index", "compacted index"), [row])
@@ -225,8 +221,7 @@ def verify(shell: Shell) -> None:
     differ or if a node does not respond.
     """
     report = shell.client.admin.verify()
-    columns = ("node_id", "address", "checksum", "problem")
-    rows = [tuple(node[name] for name in columns) for node in report["nodes"]]
+    rows = [(n["node_id"], n["address"], n["checksum"], n["problem"]) for n in report["nodes"]]
     shell.table(("node", "address", "checksum", "problem"), rows, blank=True)
     for difference in differences(report):
         shell.note(difference)
@@ -271,7 +266,7 @@ def metrics(shell: Shell, pattern: str = "") -> None:
     histogram, the value is the number of observations. Use `raftsql serve --http` to expose the
     same metrics to Prometheus.
     """
-    text = shell.client.admin.call("Metrics", shell.client.node)["text"]
+    text = shell.client.admin.metrics(shell.client.node)
     rows, descriptions = metric_rows(text, pattern)
     if not rows:
         raise CommandError(f"no metric name contains {pattern!r}")

@@ -66,7 +66,7 @@ def databases(shell: Shell) -> None:
 
     current = shell.client.address.database
     try:
-        listed = shell.client.admin.call("ListDatabases")["databases"]
+        listed = shell.client.admin.databases()
     except Unauthenticated as error:
         raise CommandError(
             f"only an admin of main can list the databases; the current database is {current}"
