@@ -13,13 +13,14 @@ import errno
 import os
 import select
 import socket
+import struct
 import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 if sys.platform != "win32":
     import fcntl
@@ -135,6 +136,27 @@ def enable_keepalive(sock: socket.socket, idle_s: int, interval_s: int, probes: 
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS's name.
     for name, value in ((idle, idle_s), ("TCP_KEEPINTVL", interval_s), ("TCP_KEEPCNT", probes)):
         sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+class TcpSilence(NamedTuple):
+    seconds: float
+    """The time since the other host sent anything, even a mere acknowledgment."""
+    is_unanswered: bool
+    """Whether this host has since sent something that the other one should have acknowledged."""
+
+
+def tcp_silence(sock: socket.socket) -> TcpSilence | None:
+    """Return for how long a connection's other host has been silent. Only Linux can tell."""
+    if sys.platform != "linux":
+        return None
+    try:  # These are tcpi_probes, and tcpi_last_data_sent, _last_data_recv and _last_ack_recv.
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 60)
+    except OSError:
+        return None
+    probes, sent_ms, data_ms, ack_ms = struct.unpack("=3xB40xI4xII", info)
+    silent_ms = min(data_ms, ack_ms)
+    # The answer to the latest probe or segment may still be on its way.
+    return TcpSilence(silent_ms / 1000, probes > 1 or 500 <= sent_ms < silent_ms)
 
 
 SENT_SOCKET_SECONDS: Final = 5.0 if sys.platform == "darwin" else 0.0

@@ -256,7 +256,7 @@ class Guest(asyncio.BufferedProtocol):
         self._budget = budget
         self._socket = accepted
         self._protocol = asyncio.Protocol()
-        self._transport: asyncio.Transport | None = None
+        self.transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._input = b""
         """The bytes that are waiting for the guest's next turn."""
@@ -276,19 +276,19 @@ class Guest(asyncio.BufferedProtocol):
 
     def mark_authenticated(self) -> None:
         """Leave the budget. Any input that is waiting for a turn is delivered during this call."""
-        if self._transport is None or not self._leave(_State.AUTHENTICATED):
+        if self.transport is None or not self._leave(_State.AUTHENTICATED):
             return
         # uvloop decides how to call the protocol when it starts to read.
-        self._transport.pause_reading()
-        self._transport.set_protocol(self._protocol)
-        self._transport.resume_reading()
+        self.transport.pause_reading()
+        self.transport.set_protocol(self._protocol)
+        self.transport.resume_reading()
         self._deliver()
 
     def abort(self) -> None:
         if self.state is _State.WAITING:
             self._socket.close()
-        if self._leave(_State.CLOSED) and self._transport is not None:
-            self._transport.abort()
+        if self._leave(_State.CLOSED) and self.transport is not None:
+            self.transport.abort()
 
     def _leave(self, state: _State) -> bool:
         """Move to a final state. Return False if the guest has already left the budget."""
@@ -323,11 +323,11 @@ class Guest(asyncio.BufferedProtocol):
         self._budget.wake()
 
     def take_turn(self) -> None:
-        assert self._transport is not None, "a guest with input has a transport"
-        if self._transport.is_closing():
+        assert self.transport is not None, "a guest with input has a transport"
+        if self.transport.is_closing():
             return
         if self._received_bytes < MAX_BYTES:
-            self._transport.resume_reading()
+            self.transport.resume_reading()
         self._deliver()
 
     def _deliver(self) -> None:
@@ -338,17 +338,17 @@ class Guest(asyncio.BufferedProtocol):
     # Calls from the transport.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
+        self.transport = cast(asyncio.Transport, transport)
         self._protocol.connection_made(transport)
         if self.state is _State.CLOSED:
-            self._transport.abort()
+            self.transport.abort()
 
     def get_buffer(self, sizehint: int) -> bytearray:
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        assert self._transport is not None, "connection_made comes first"
-        self._transport.pause_reading()
+        assert self.transport is not None, "connection_made comes first"
+        self.transport.pause_reading()
         self._input += self._buffer[:nbytes]
         # The protocol has the same transport, and may have resumed reading beyond the limit.
         if self._received_bytes < MAX_BYTES:

@@ -34,8 +34,8 @@ from raftsql.auth.log_limit import LogLimit
 from raftsql.auth.login_guards import network_of
 from raftsql.limits.budget import Budget, Guest, max_open_files
 from raftsql.net.dialer import host_and_port
+from raftsql.net.keepalive import abort_when_silent, enable_keepalive
 from raftsql.net.tls_transport import TlsTransport
-from raftsql_common import platform
 
 log = logging.getLogger("raftsql.net")
 
@@ -51,10 +51,6 @@ BACKLOG: Final = 1_024
 ACCEPTS_PER_ITERATION: Final = 32
 
 ACCEPT_PAUSE_SECONDS: Final = 0.02
-
-TCP_KEEPALIVE: Final = {"idle_s": 10, "interval_s": 1, "probes": 3}
-"""The TCP keepalive options. The kernel probes an idle connection after 10 seconds, and drops the
-connection 3 seconds later if there is no response."""
 
 TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
@@ -117,6 +113,8 @@ class Connection:
         guest, self._guest = self._guest, None
         if guest is not None:
             guest.mark_authenticated()
+            if guest.transport is not None:
+                abort_when_silent(guest.transport)
 
     def charge(self, seconds: float) -> None:
         """Charge estimated CPU time that the budget can't measure, unless the client has
@@ -332,7 +330,7 @@ def _is_from_node(received: bytes) -> bool | None:
 def _configure(accepted: socket.socket) -> None:
     accepted.setblocking(False)
     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    platform.enable_keepalive(accepted, **TCP_KEEPALIVE)
+    enable_keepalive(accepted)
 
 
 def _peer_name(address: Any) -> str:
