@@ -404,6 +404,12 @@ class Watch(_Strict, frozen=True, tag=11):
     """In a forwarded request, the ID of the user who sent it."""
 
 
+class Pong(_Strict, frozen=True, tag=12):
+    """The answer to a `Ping`. It has no response."""
+
+    request: Number
+
+
 ClientFrame = (
     Hello
     | Proof
@@ -417,6 +423,7 @@ ClientFrame = (
     | Validate
     | CloseWriteSession
     | Watch
+    | Pong
 )
 
 
@@ -679,6 +686,15 @@ class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
     id: int
 
 
+class Ping(msgspec.Struct, array_like=True, frozen=True, tag=10):
+    """Asks whether the client of a request that waits for the write lock is still alive.
+
+    The request doesn't get the lock until the client has sent `Pong`.
+    """
+
+    request: int
+
+
 def batch_length(waiting: Sequence[object]) -> int:
     """Return how many of the queued client frames fit in the next message."""
     size_bytes = 0
@@ -703,6 +719,7 @@ ServerFrame = (
     | Changes
     | Fatal
     | Executing
+    | Ping
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -73,6 +73,9 @@ class Reply(Protocol):
     def executing(self) -> None:
         """Notify the client that the request is still executing. The response follows later."""
 
+    def ping(self) -> None:
+        """Ask whether the client is still waiting for the write lock."""
+
 
 class CommandReply(Struct):
     """A `Reply` made of two callbacks, for commands that the node issues itself."""
@@ -84,6 +87,9 @@ class CommandReply(Struct):
         raise AssertionError("internal commands must not return rows")
 
     def executing(self) -> None:
+        pass
+
+    def ping(self) -> None:
         pass
 
 

@@ -114,7 +114,7 @@ class ClientStream:
         )  # fmt: skip
         self._autocommit = Autocommit(database, self.identity, self.requests, self._forward)
         self.transactions = StreamTransactions(
-            database, self.identity, self.requests, self._forward, self._cancel_forwarded,
+            database, self.identity, self.requests, self._forward, self._tell_leader,
             self.describe_client,
         )  # fmt: skip
 
@@ -134,7 +134,7 @@ class ClientStream:
             self.quota.release(CONNECTION_BYTES)
         self._state = _State.CLOSED
         self.responses.close()
-        self.requests.close(self._cancel_forwarded)
+        self.requests.close(self._tell_leader)
         self.transactions.close()
         self.cursors.close()
 
@@ -252,7 +252,9 @@ class ClientStream:
             case frames.Release():
                 self.cursors.release(frame.cursor)
             case frames.Cancel():
-                self.requests.cancel(frame.id, self._cancel_forwarded)
+                self.requests.cancel(frame.id, self._tell_leader)
+            case frames.Pong():
+                self.requests.pong(frame, self._tell_leader)
             case frames.OpenWriteSession():
                 self._admit(frame)
                 self._autocommit.open_session(frame)
@@ -386,8 +388,8 @@ class ClientStream:
         self.requests.untrack(frame.id)
         return False
 
-    def _cancel_forwarded(self, frame: frames.Cancel | frames.Rollback) -> None:
-        self._context.forwarder.cancel(frame, self)
+    def _tell_leader(self, frame: frames.Cancel | frames.Rollback | frames.Pong) -> None:
+        self._context.forwarder.tell_leader(frame, self)
 
     def relay(self, request: int, frame: frames.ServerFrame, upstream: Upstream) -> None:
         """Send the client the leader's response to a forwarded request."""
@@ -395,6 +397,9 @@ class ClientStream:
 
     def executing(self, request: int) -> None:
         self.responses.put(frames.Executing(request))
+
+    def ping(self, request: int) -> None:
+        self.responses.put(frames.Ping(request))
 
     def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
         self.requests.reject(request, error_code, message)

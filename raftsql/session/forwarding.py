@@ -55,6 +55,10 @@ Numbered = (
 
 Forwardable = Numbered | frames.Cancel
 
+_Outgoing = Forwardable | frames.Release | frames.Pong
+
+_Notice = frames.Executing | frames.Ping
+
 _Response = (
     frames.Result | frames.Page | frames.ErrorResponse | frames.ValidationResult | frames.Changes
 )
@@ -68,6 +72,9 @@ class ForwardingClient(Protocol):
 
     def executing(self, request: int) -> None:
         """Report that the leader is still executing a request."""
+
+    def ping(self, request: int) -> None:
+        """Report that the leader asks whether a request's client is alive."""
 
     def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
         """Deliver an error in place of the leader's response."""
@@ -100,11 +107,13 @@ class Forwarder:
         self._upstream.forward(frame, client)
         return True
 
-    def cancel(self, frame: frames.Rollback | frames.Cancel, client: ForwardingClient) -> None:
-        """Cancel a forwarded request or transaction.
+    def tell_leader(
+        self, frame: frames.Rollback | frames.Cancel | frames.Pong, client: ForwardingClient
+    ) -> None:
+        """Forward a frame that concerns a forwarded request or transaction, and has no response.
 
-        Cancellation works even if the leader is currently unresponsive, because the leader keeps
-        requests and transactions for as long as the connection is open.
+        This works even if the leader is currently unresponsive, because the leader keeps requests
+        and transactions for as long as the connection is open.
         """
         if self._upstream is not None:
             self._upstream.forward(frame, client)
@@ -152,7 +161,7 @@ class Upstream:
         self._cluster = cluster
         self._node = node
         self._lost = lost
-        self._waiting: list[Forwardable | frames.Release] = []
+        self._waiting: list[_Outgoing] = []
         self._waiting_bytes = 0
         """The size of the requests in `_waiting`."""
         self._numbers: dict[tuple[int, int], int] = {}
@@ -171,11 +180,14 @@ class Upstream:
         cursors when the connection closes."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    def forward(self, frame: Forwardable, client: ForwardingClient) -> None:
+    def forward(self, frame: Forwardable | frames.Pong, client: ForwardingClient) -> None:
         """Assign a client's request a number that is unique on this connection, and queue the
         request for the leader."""
         if isinstance(frame, frames.Cancel):
-            self._cancel(frame.id, client)
+            self._refer_to(frame.id, client, frames.Cancel)
+            return
+        if isinstance(frame, frames.Pong):
+            self._refer_to(frame.request, client, frames.Pong)
             return
         # Nobody waits for the response to a rollback.
         expects_response = not isinstance(frame, frames.Rollback)
@@ -207,10 +219,12 @@ class Upstream:
         self._waiting.append(msgspec.structs.replace(frame, **changes))
         self._ready.set()
 
-    def _cancel(self, request: int, client: ForwardingClient) -> None:
+    def _refer_to(
+        self, request: int, client: ForwardingClient, kind: type[frames.Cancel | frames.Pong]
+    ) -> None:
         number = self._numbers.get((id(client), request))
         if number is not None:
-            self._waiting.append(frames.Cancel(number))
+            self._waiting.append(kind(number))
             self._ready.set()
 
     def release(self, cursor: int) -> None:
@@ -283,12 +297,16 @@ class Upstream:
         finally:
             connection.abort("the stream was closed")
 
-    def _receive(self, frame: _Response | frames.Executing) -> None:
-        if not isinstance(frame, frames.Executing):
+    def _receive(self, frame: _Response | _Notice) -> None:
+        if not isinstance(frame, _Notice):
             self._relay(frame)
-        elif frame.id in self._pending:
-            client, request, _, _ = self._pending[frame.id]
-            client.executing(request)
+        elif isinstance(frame, frames.Executing):
+            if frame.id in self._pending:
+                client, request, _, _ = self._pending[frame.id]
+                client.executing(request)
+        elif frame.request in self._pending:
+            client, request, _, _ = self._pending[frame.request]
+            client.ping(request)
 
     def _relay(self, frame: _Response) -> None:
         pending = self._pending.pop(frame.id, None)
@@ -324,7 +342,7 @@ class _LeaderConnection(asyncio.Protocol):
     def __init__(
         self,
         cluster: str,
-        respond: Callable[[_Response | frames.Executing], None],
+        respond: Callable[[_Response | _Notice], None],
         changed: Callable[[], None],
     ) -> None:
         """Create the protocol. `respond` is called with each response from the leader, and
@@ -360,7 +378,7 @@ class _LeaderConnection(asyncio.Protocol):
             self._transport.write(frames.PREAMBLE + frames.encode_message([hello]))
             self._check_idle()
 
-    def send(self, batch: list[Forwardable | frames.Release]) -> None:
+    def send(self, batch: list[_Outgoing]) -> None:
         first, *rest = frames.encode_message_slices(batch, WRITE_BYTES)
         self._transport.write(first)
         if rest:
@@ -388,7 +406,7 @@ class _LeaderConnection(asyncio.Protocol):
             self.abort(f"invalid message from the leader: {error}")
 
     def _handle(self, frame: frames.ServerFrame) -> None:
-        if isinstance(frame, _Response | frames.Executing):
+        if isinstance(frame, _Response | _Notice):
             self._respond(frame)
         elif isinstance(frame, frames.Welcome) and frame.cluster != self._cluster:
             # Clusters that share a secret accept each other's proof.
@@ -431,7 +449,7 @@ class _LeaderConnection(asyncio.Protocol):
         self._changed()
 
 
-def _size_of(frame: Forwardable | frames.Release) -> int:
+def _size_of(frame: _Outgoing) -> int:
     return len(frame.body) if isinstance(frame, frames.Run) else 0
 
 

@@ -196,6 +196,15 @@ class OpenRequests:
             else:
                 request.cancelled = True
 
+    def pong(self, pong: frames.Pong, tell_leader: Callable[[frames.Pong], None]) -> None:
+        """Record that the client of a request that waits for the write lock is alive."""
+        if pong.request in self._open:
+            request = self._open[pong.request][0]
+            if request is None:
+                tell_leader(pong)
+            elif isinstance(request, TransactionRequest):
+                request.pinged_ms = None
+
     def close(self, cancel_forwarded: Callable[[frames.Cancel], None]) -> None:
         """Cancel all requests, because the client has disconnected."""
         for number in list(self._open):
@@ -226,6 +235,9 @@ class Responder(msgspec.Struct):
 
     def executing(self) -> None:
         self.requests.responses.put(frames.Executing(self.request))
+
+    def ping(self) -> None:
+        self.requests.responses.put(frames.Ping(self.request))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         """Send a page of encoded rows, and keep a cursor for the rest of the result."""

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 import raftsql as client
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
+from raftsql_common import frames
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import Cluster, raftsql
+from tests.support.raw_client import RawClient
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -48,6 +51,47 @@ def test_slow_transaction_times_out_when_it_blocks_others(
     (error,) = errors
     assert isinstance(error, client.TransactionTimeout)
     assert "transaction_timeout_ms" in str(error)
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_silent_client_is_passed_over_until_it_answers(
+    nodes: AdminCluster, is_forwarded: bool
+) -> None:
+    leader = nodes.leader()
+    address = nodes.addresses[leader % 3 if is_forwarded else leader - 1]
+    url = f"raftsql://{nodes.addresses[leader - 1]}/"
+    with (
+        client.connect(url, autocommit=True) as live,
+        client.connect(url, idle_transaction_timeout=60) as holder,
+        RawClient(address).handshake() as silent,
+    ):
+        live.execute("CREATE TABLE t(a)")
+        holder.execute("INSERT INTO t VALUES('holder')")
+        body = frames.encode(("INSERT INTO t VALUES('silent')", None))
+        timeouts = frames.Timeouts(60_000, 60_000, 60_000)
+        begin = frames.Begin.DEFERRED
+        silent.send(
+            frames.Run(7, frames.Work.EXECUTE, body, transaction=1, begin=begin, timeouts=timeouts)
+        )
+        wait_until(lambda: nodes.status(leader)["transactions_waiting"] == 1, "one waiter")
+        with ThreadPoolExecutor(1) as thread:
+            done = thread.submit(_insert_in_transaction, url)
+            wait_until(lambda: nodes.status(leader)["transactions_waiting"] == 2, "two waiters")
+            wait_until(
+                lambda: nodes.status(leader)["write_lock_holder"]["blocked_seconds"] > 1,
+                "a long wait",
+            )
+            holder.rollback()
+            done.result()
+        assert silent.receive() == frames.Ping(7)
+        silent.send(frames.Pong(7), frames.Commit(8, 1))
+        assert isinstance(silent.response(8), frames.Result)
+        assert live.execute("SELECT a FROM t").fetchall() == [("live",), ("silent",)]
+
+
+def _insert_in_transaction(url: str) -> None:
+    with client.connect(url, timeout=30) as connection:
+        connection.execute("INSERT INTO t VALUES('live')")
 
 
 def test_run_transaction_does_not_retry_after_timeout(cluster: Cluster) -> None:

@@ -90,7 +90,7 @@ class FakeClientService:
         self.forwarded.append(frame)
         return True
 
-    def cancel(self, frame: Any, client: ClientStream) -> None:
+    def tell_leader(self, frame: Any, client: ClientStream) -> None:
         self.forwarded.append(frame)
 
 

@@ -73,6 +73,7 @@ class RecordingReply:
     ages: list[int] = field(default_factory=list)
     error_codes: list[ErrorCode] = field(default_factory=list)
     messages: list[str] = field(default_factory=list)
+    ping: Callable[[], None] = lambda: None
 
     def result(self, payload: bytes, index: int) -> None:
         self.results.append(decode_result(payload))
@@ -408,6 +409,19 @@ class Client:
     def __init__(self, harness: ReplicaHarness, transaction: ClientTransaction) -> None:
         self.harness = harness
         self.transaction = transaction
+        self.is_frozen = False
+        self._pinged: list[TransactionRequest] = []
+
+    def _ping(self, request: TransactionRequest) -> None:
+        self._pinged.append(request)
+        if not self.is_frozen:
+            self.thaw()
+
+    def thaw(self) -> None:
+        """Answer the leader's pings, now and in the future."""
+        self.is_frozen = False
+        while self._pinged:
+            self._pinged.pop().pinged_ms = None
 
     @property
     def state(self) -> str:
@@ -420,6 +434,7 @@ class Client:
         statements = [Statement(sql) for sql in texts]
         limits = StatementLimits(timeout_ms)
         request = TransactionRequest(statements, reply, deadline_ms, limits=limits)
+        reply.ping = lambda: self._ping(request)
         self.transaction.execute(request, None)
         self.harness.replica.advance()
         if self.harness.io.has_jobs:

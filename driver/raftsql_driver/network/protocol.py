@@ -44,6 +44,8 @@ from raftsql_common.frames import (
     Leader,
     MessageReader,
     Page,
+    Ping,
+    Pong,
     Proof,
     Release,
     Validate,
@@ -363,6 +365,9 @@ class BaseStream:
                 continue
             if type(frame) is Executing:
                 self._executing.add(frame.id)
+                continue
+            if type(frame) is Ping:
+                self.submit(Pong(frame.request), None)
                 continue
             if isinstance(frame, _LAST_FRAMES):
                 reason = frame.message if isinstance(frame, Fatal) else "unexpected handshake frame"

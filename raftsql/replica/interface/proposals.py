@@ -40,6 +40,9 @@ class FutureReply:
     def executing(self) -> None:
         pass
 
+    def ping(self) -> None:
+        pass
+
     def rejected(self, error_code: ErrorCode, message: str) -> None:
         if not self.future.done():
             self.future.set_exception(RequestError(error_code, message))

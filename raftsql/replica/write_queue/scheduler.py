@@ -1,4 +1,11 @@
-"""The leader's open transactions: admits them, enforces their timeouts, and rolls them back."""
+"""The leader's open transactions: admits them, enforces their timeouts, and rolls them back.
+
+The leader can't tell a slow holder of the write lock from a dead one, so it waits for the idle
+timeout. But an application that dies usually has further transactions in the queue, each of which
+would cost another timeout. When a holder that has kept others waiting is rolled back, the leader
+therefore pings the clients of all waiting transactions. A waiting client is reading its socket, so
+a live one answers at once and keeps its place. The others are passed over until they answer.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +39,12 @@ timeout is longer, the longer timeout applies.
 MAX_READ_VIEW_AGE_MS = 3_600_000
 """Maximum lifetime of a transaction's read view. The WAL grows while a read view is open."""
 
+SUSPICIOUS_WAIT_MS = 1_000
+"""How long a holder must have kept others waiting for its rollback to cause pings.
+
+If its idle timeout is shorter, that applies instead.
+"""
+
 BACKGROUND_COMMANDS = frozenset(
     {
         CommandKind.EXPIRE_SESSIONS,
@@ -47,6 +60,7 @@ They wait for an open transaction without counting as blocked writers, so they n
 rolled back.
 """
 
+_NEED_LOCK = State.WAITING, State.ABSENT
 
 Holder = tuple[ClientTransaction, Hold]
 """The transaction that holds the write lock, with its statistics."""
@@ -84,7 +98,7 @@ class TransactionScheduler:
     @property
     def waiting(self) -> list[ClientTransaction]:
         """The transactions that wait for the write lock."""
-        return [each for each in self.transactions if each.state is State.WAITING]
+        return [each for each in self.transactions if each.state in _NEED_LOCK]
 
     @property
     def concurrent_count(self) -> int:
@@ -138,6 +152,10 @@ class TransactionScheduler:
 
     def _remove(self, transaction: ClientTransaction) -> None:
         self.transactions.pop(transaction, None)
+        limit_ms = min(SUSPICIOUS_WAIT_MS, transaction.timeouts.idle_ms)
+        if transaction.state is State.ABORTED and transaction.hold.waited_ms >= limit_ms:
+            for waiting in self.waiting:
+                waiting.ping()
 
     def defers_apply(self, *, is_awaited: bool) -> bool:
         """Return whether to defer applying the committed entries (see `commits.py`)."""

@@ -17,6 +17,9 @@ Each request first tries the plain path, on the event loop. After a `Detour`, th
 the general path, in the writer thread. The states OPENING, EXECUTING and COMMITTING last until that
 thread is done.
 
+A WAITING transaction whose client doesn't answer a ping is ABSENT: it leaves the lock's queue, and
+joins it again when the client answers (see `scheduler.py`).
+
 Every state except FINISHED can lead to ABORTED. In that state each request fails with the reason,
 until the client rolls back.
 """
@@ -98,6 +101,9 @@ MAX_REPLAYABLE_MS = 100
 After a slower request, the transaction keeps the write lock, so that the work is not repeated.
 """
 
+PING_TIMEOUT_MS = 500
+"""Time for which a transaction keeps its place in the lock's queue without answering a ping."""
+
 NOTHING_DONE = encode(Done(0, 0))
 
 SESSION_EXPIRED = Failed(
@@ -125,6 +131,8 @@ class State(Enum):
     """A concurrent transaction has written, and is waiting for the client's next request."""
     WAITING = "waiting"
     """The transaction is waiting for the write lock."""
+    ABSENT = "absent"
+    """The transaction needs the write lock, but its client has not answered a ping."""
     OPENING = "opening"
     """The transaction has the write lock, and its earlier reads are being validated."""
     IDLE = "idle"
@@ -162,6 +170,8 @@ class TransactionRequest(Struct, eq=False):
     """The reason why the request takes the general path, or None if it may take the plain path."""
     started_ms: int = 0
     """The time on the replica's clock at which the request began to execute, or 0."""
+    pinged_ms: int | None = None
+    """The time of a ping that the client has not answered, or None."""
 
 
 class Hold(Struct):
@@ -337,7 +347,7 @@ class ClientTransaction:
 
         If the client has seen no result, the driver retries on another node.
         """
-        if self.state in (State.WAITING, State.OPENING) and not self.has_responded:
+        if self.state in (State.WAITING, State.ABSENT, State.OPENING) and not self.has_responded:
             self.end(ErrorCode.NOT_LEADER, reason)
         else:
             self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
@@ -478,11 +488,23 @@ class ClientTransaction:
             self.end(ErrorCode.OVERLOADED, reason)
         else:
             self.state = State.WAITING
+            if self._view is not None:
+                self._view.finish()  # The validation needs only its position and its read set.
             self._lock.request(self)
 
     @property
     def can_execute(self) -> bool:
-        return self._commits.admits(self.settings)
+        is_pinged = bool(self._requests) and self._requests[0].pinged_ms is not None
+        return not is_pinged and self._commits.admits(self.settings)
+
+    def ping(self) -> None:
+        """Keep a waiting transaction from getting the write lock until its client answers.
+
+        A transaction whose COMMIT has arrived can finish without its client.
+        """
+        if self._commit is None and (request := self._requests[0]).pinged_ms is None:
+            request.pinged_ms = self._node.now
+            request.reply.ping()
 
     def lock_granted(self) -> None:
         """Begin or continue the transaction on the writer connection, and run its requests."""
@@ -751,13 +773,23 @@ class ClientTransaction:
         return not self._view_reads and now_ms - self._touched_ms > timeout_ms
 
     def expire(self, now_ms: int) -> None:
-        """Roll back if the client has abandoned a request that waits for the write lock."""
+        """Enforce the deadlines of a transaction that waits for the write lock."""
         request = next((queued for queued in self._requests if is_abandoned(queued, now_ms)), None)
         if request is not None:
             self._requests.remove(request)
             self._abandon(request, self._lock.describe_wait(now_ms))
         elif self._commit is not None and is_abandoned(self._commit, now_ms):
             self._abandon_commit(self._commit, self._lock.describe_wait(now_ms))
+        elif self._requests:
+            self._check_ping(self._requests[0].pinged_ms, now_ms)
+
+    def _check_ping(self, pinged_ms: int | None, now_ms: int) -> None:
+        if pinged_ms is None:
+            if self.state is State.ABSENT:
+                self._request_lock()
+        elif self.state is State.WAITING and now_ms - pinged_ms > PING_TIMEOUT_MS:
+            self.state = State.ABSENT
+            self._lock.withdraw(self)
 
 
 def _is_conflict(result: object) -> TypeGuard[Failed]:
@@ -791,6 +823,9 @@ class _ViewReply(Struct):
         self.transaction.view_read_finished()
 
     def executing(self) -> None:
+        pass
+
+    def ping(self) -> None:
         pass
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:

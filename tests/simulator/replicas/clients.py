@@ -19,7 +19,12 @@ from typing import TYPE_CHECKING, Any
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.transactions.concurrent import SCHEMA_CHANGED
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import (
+    PING_TIMEOUT_MS,
+    ClientTransaction,
+    Mode,
+    TransactionRequest,
+)
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -98,6 +103,13 @@ class Request:
     client: Client
     process: Process
     done: bool = False
+    step: TransactionRequest | None = None
+
+    def ping(self) -> None:
+        """Answer a ping, sometimes too late to keep the place in the write lock's queue."""
+        sim = self.client.sim
+        delay_us = sim.network_us() + sim.rng.choice([0, 0, 2 * PING_TIMEOUT_MS * MS])
+        sim.timeline.after(delay_us, setattr, self.step, "pinged_ms", None)
 
     def result(self, result: bytes, index: int) -> None:
         node = self.process.node
@@ -600,7 +612,8 @@ class Transaction:
             sql, deadline = statements[0].sql, _now(request) + timeout_ms
             parameters = getattr(statements[0], "parameters", None)
             read = Read(sql, parameters, request, deadline_ms=deadline) if reads else None
-            self.transaction.execute(TransactionRequest(statements, request, deadline), read)
+            request.step = TransactionRequest(statements, request, deadline)
+            self.transaction.execute(request.step, read)
 
         yield from self._pause()
         return (yield from self._request(send))
