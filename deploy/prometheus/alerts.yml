@@ -43,6 +43,11 @@ groups:
         expr: increase(raftsql_write_lock_blocked_seconds_total[5m]) > 15
         labels: {severity: warning}
         annotations: {summary: "[{{ $labels.database }}] Writes were blocked for more than 15 seconds in 5 minutes. Run raftsql status to see who holds the write lock"}
+      - alert: RaftsqlReadsBlocked
+        expr: max_over_time(raftsql_read_snapshots_waiting[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "[{{ $labels.database }}] Reads wait on {{ $labels.instance }}, because too many read transactions and cursors are open"}
       - alert: RaftsqlSickDisk
         expr: raftsql_impaired{reason=~"slow_disk|hung_disk"} == 1
         for: 1m

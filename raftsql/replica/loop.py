@@ -49,6 +49,7 @@ from raftsql.replica.journal_writer import JournalWriter
 from raftsql.replica.maintenance import Periodic, WriteSessionExpiry
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.reads.read_executor import ReadExecutor
+from raftsql.replica.reads.wal_gap import WalGap
 from raftsql.replica.reads.watches import Watches
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.repair.runner import RepairRunner
@@ -135,6 +136,7 @@ class ReplicaLoop:
         )
         self.watches = Watches(stores, replica, slices, self.read_failed)
         self.checkpoints = Checkpoints(stores, database, self.fail)
+        self._wal_gap = WalGap(self.read_executor.pool, self.checkpoints)
         self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
         self.installer = DatabaseInstaller(
             stores, node, replica.condition, database, self.checkpoints,
@@ -319,6 +321,7 @@ class ReplicaLoop:
         self.repair.read_ahead()
         self.read_executor.expire()
         self.watches.expire(self.node.now)
+        self._wal_gap.check(self.machine.wal_bytes, now_ms())
         if not self.replica.suspended:
             self.machine.enforce_limits()
             self.checkpoints.check()

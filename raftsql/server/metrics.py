@@ -125,6 +125,8 @@ METRICS: Final = (
     Spec("pending_writes", GAUGE, "Number of writes that have no result yet"),
     Spec("pending_reads", GAUGE, "Number of reads that are waiting to run"),
     Spec("read_workers", GAUGE, "Number of read worker processes, busy or idle"),
+    Spec("read_snapshots", GAUGE, "Number of open read transactions and partly read results"),
+    Spec("read_snapshots_waiting", GAUGE, "Number of reads waiting at the limit on read snapshots"),
     Spec(
         "read_worker_failures_total",
         COUNTER,

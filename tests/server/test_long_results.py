@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from functools import partial
 
+import grpc
 import pytest
 
 import raftsql as client
-from raftsql.replica.reads.worker_pool import MAX_HELD
+from raftsql.replica.reads.worker_pool import MAX_CURSORS
+from raftsql_proto.admin_pb2 import MetricsRequest
+from raftsql_proto.admin_pb2_grpc import AdminStub
 from tests.support.admin_cluster import AdminCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -53,12 +59,17 @@ def test_open_result_does_not_see_later_writes(
     assert changed == (ROWS - 999,)
 
 
-def test_abandoned_results_do_not_block_later_queries(
-    connection: client.Connection,
+def test_abandoned_results_release_their_snapshots(
+    nodes: AdminCluster, connection: client.Connection
 ) -> None:
-    for _ in range(MAX_HELD + 2):
+    for _ in range(MAX_CURSORS + 2):
         for (number, _), _ in zip(connection.execute(ALL), connection.execute(ALL), strict=True):
             if number > 10_500:
                 break
         connection.rollback()
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (ROWS,)
+    connection.rollback()
+    with grpc.insecure_channel(nodes.addresses[nodes.leader() - 1]) as channel:
+        metrics = partial(AdminStub(channel).Metrics, MetricsRequest())
+        none = re.compile(r"^raftsql_read_snapshots\b.* 0.0$", re.MULTILINE)
+        wait_until(lambda: none.search(metrics().text), "the snapshots to close")

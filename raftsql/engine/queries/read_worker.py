@@ -1,9 +1,8 @@
 """A worker process, which runs the queries that are not plain, and its protocol.
 
-A worker uses one read-only connection, and serves one query, cursor or transaction at a time.
-Killing a worker therefore affects only one client. A worker exchanges length-prefixed msgpack
-messages with its node over a socket pair. `Query` and `Fetch` get a `Response`. The other requests
-have no response.
+A worker has one read-only connection for each of its read views, and runs one query at a time. The
+node numbers the read views. A worker exchanges length-prefixed msgpack messages with its node over
+a socket pair. `Query` and `Fetch` get a `Response`. The other requests have no response.
 
 `QueryWorker` handles the requests without depending on a separate process, so the simulator can
 use the class directly.
@@ -50,29 +49,34 @@ class _Message(msgspec.Struct, array_like=True):
 class Query(_Message, tag=10):
     """A request to run a query. The response contains the first page of the result."""
 
+    view: int
     sql: str
     parameters: Parameters
     counters: ConnectionCounters
     permissions: Permissions | None
     max_rows: int
     in_transaction: bool
-    """Whether to keep the read view for further queries, until `Reset`."""
+    """Whether to keep the read view for further queries, until `CloseView`."""
     case_sensitive_like: bool = False
 
 
 class Fetch(_Message, tag=11):
     """A request for the next page of a result."""
 
+    view: int
     cursor: int
     max_rows: int
 
 
 class CloseCursor(_Message, tag=12):
+    view: int
     cursor: int
 
 
-class Reset(_Message, tag=13):
-    """A request to close all cursors and release the read view."""
+class CloseView(_Message, tag=13):
+    """A request to release a read view and its cursors, unless that has already happened."""
+
+    view: int
 
 
 class Interrupt(_Message, tag=14):
@@ -82,7 +86,7 @@ class Interrupt(_Message, tag=14):
     """
 
 
-Request = Query | Fetch | CloseCursor | Reset | Interrupt
+Request = Query | Fetch | CloseCursor | CloseView | Interrupt
 
 
 class Rows(_Message, tag=20):
@@ -114,6 +118,8 @@ class Response(_Message):
     outcome: Rows | Failed | Unavailable | Corrupted
     position: Position
     """The log position of a transaction's read view."""
+    is_open: bool
+    """Whether the read view stays open, for its transaction or for a cursor."""
     is_usable: bool
     """False if the worker has lost its read view or run out of memory."""
     memory_bytes: int
@@ -143,50 +149,63 @@ _ROW_TOO_LARGE: Final = Failed(
 )
 
 
+class _View:
+    """A read view: a connection, and the cursors that are open on it."""
+
+    def __init__(self, reader: Reader, *, case_sensitive_like: bool) -> None:
+        self.reader = reader
+        self.case_sensitive_like = case_sensitive_like
+        self.position: Position | None = None
+        """The position of the read view, while a transaction keeps it."""
+        self.cursors: dict[int, LocalCursor] = {}
+
+
 class QueryWorker:
-    """A worker's connection, with its read view and its cursors."""
+    """A worker's read views."""
 
     def __init__(self, path: Path, interrupted: Expired, *, vfs: str = "") -> None:
         """Create a worker. `interrupted` returns whether the node wants the query stopped."""
         self._path = path
         self._interrupted = interrupted
         self._vfs = vfs
-        self._readers: dict[bool, Reader] = {}
-        """The open connections, keyed by their case_sensitive_like setting. See
-        `raftsql.engine.statements.like`."""
-        self._reader: Reader | None = None
-        """The connection of the latest query."""
-        self._position: Position | None = None
-        """The position of the read view, while a transaction keeps it."""
-        self._cursors: dict[int, LocalCursor] = {}
+        self.views: dict[int, _View] = {}
+        self._spare: dict[bool, _View] = {}
+        """Unused connections, keyed by their case_sensitive_like setting (see
+        `raftsql.engine.statements.like`). Opening a connection takes as long as many queries."""
+        self._latest: _View | None = None
+        """The only open read view that may have cached pages."""
         self._numbers = count(1)
 
     def handle(self, request: Request) -> Response | None:
         match request:
             case Query() | Fetch():
                 return self._respond(request)
-            case CloseCursor(number):
-                if (cursor := self._cursors.pop(number, None)) is not None:
-                    cursor.close()
-            case Reset():
-                while self._cursors:
-                    self._cursors.popitem()[1].close()
-                self._position = None
+            case CloseCursor(number, cursor) if number in self.views:
+                if (closed := self.views[number].cursors.pop(cursor, None)) is not None:
+                    closed.close()
+                self._release_if_unused(number)
+            case CloseView(number) if number in self.views:
+                view = self.views[number]
+                while view.cursors:
+                    view.cursors.popitem()[1].close()
+                view.position = None
+                self._release_if_unused(number)
+            case CloseCursor() | CloseView():
+                pass
             case Interrupt():
                 pass  # The query, if it was still running, stopped when this message arrived.
             case _:
                 assert_never(request)
-        self._release_unused_view()
         return None
 
     def close(self) -> None:
-        for reader in self._readers.values():
-            reader.close()
+        for view in (*self.views.values(), *self._spare.values()):
+            view.reader.close()
 
     def _respond(self, request: Query | Fetch) -> Response:
         outcome: Rows | Failed | Unavailable | Corrupted
         try:
-            outcome = self._execute(self._reader_for(request), request)
+            outcome = self._execute(self._view_for(request), request)
         except (ReadCancelled, ReadBusy) as error:
             is_stored_like = is_stored_like_error(error.__cause__)
             outcome = LIKE_IS_STORED if is_stored_like else Unavailable(str(error))
@@ -194,64 +213,70 @@ class QueryWorker:
             outcome = Corrupted(str(self._path))
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
-        self._release_unused_view()
+        self._release_if_unused(request.view)
+        view, is_usable = self.views.get(request.view), not is_out_of_memory(outcome)
+        if view is None or view.position is None:
+            return Response(outcome, ORIGIN, view is not None, is_usable, apsw.memory_used())
         # SQLite rolls a transaction back after some errors. Its next query would see newer rows.
-        has_view = self._reader is not None and self._reader.connection.in_transaction
-        has_lost_view = self._position is not None and not has_view
-        is_usable = not (has_lost_view or is_out_of_memory(outcome))
-        return Response(outcome, self._position or ORIGIN, is_usable, apsw.memory_used())
+        is_usable &= view.reader.connection.in_transaction
+        return Response(outcome, view.position, True, is_usable, apsw.memory_used())
 
-    def _reader_for(self, request: Query | Fetch) -> Reader:
-        """Return the connection on which to run `request`.
-
-        The connection is never switched while a transaction or a cursor is open.
-        """
-        if isinstance(request, Query) and self._position is None and not self._cursors:
+    def _view_for(self, request: Query | Fetch) -> _View:
+        """Return the read view in which to run `request`."""
+        view = self.views.get(request.view)
+        if view is None:
+            assert isinstance(request, Query), "the first request is a query"
             mode = request.case_sensitive_like
-            self._reader = None
-            if mode not in self._readers:
-                self._readers[mode] = Reader(
-                    self._path, vfs=self._vfs, case_sensitive_like=mode, in_worker=True
-                )
-            self._reader = self._readers[mode]
-        assert self._reader is not None, "the first request is a query"
-        return self._reader
+            if mode not in self._spare:
+                reader = Reader(self._path, vfs=self._vfs, case_sensitive_like=mode, in_worker=True)
+                self._spare[mode] = _View(reader, case_sensitive_like=mode)
+            view = self.views[request.view] = self._spare.pop(mode)
+        if self._latest is not None and self._latest is not view:
+            self._latest.reader.connection.release_memory()
+        self._latest = view
+        return view
 
-    def _execute(self, reader: Reader, request: Query | Fetch) -> Rows | Failed:
+    def _execute(self, view: _View, request: Query | Fetch) -> Rows | Failed:
+        reader = view.reader
         limits = PageLimits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         if isinstance(request, Query):
-            if request.in_transaction and self._position is None:
+            if request.in_transaction and view.position is None:
                 reader.open_view()
-                self._position = reader.position()
+                view.position = reader.position()
             sql, parameters, counters = request.sql, request.parameters, request.counters
             page = reader.first(sql, parameters, counters, limits, request.permissions)
-            return self._outcome(page, next(self._numbers))
-        cursor = self._cursors.pop(request.cursor)
+            return _outcome(view, page, next(self._numbers))
+        cursor = view.cursors.pop(request.cursor)
         try:
-            return self._outcome(reader.next(cursor, limits), request.cursor)
+            return _outcome(view, reader.next(cursor, limits), request.cursor)
         finally:
-            if request.cursor not in self._cursors:
+            if request.cursor not in view.cursors:
                 cursor.close()
 
-    def _outcome(self, page: Page | Failed, number: int) -> Rows | Failed:
-        """Convert `page` to a response.
+    def _release_if_unused(self, number: int) -> None:
+        view = self.views.get(number)
+        if view is None or view.position is not None or view.cursors:
+            return
+        del self.views[number]
+        if view is self._latest:
+            self._latest = None
+        view.reader.end_transaction()
+        if self._spare.setdefault(view.case_sensitive_like, view) is not view:
+            view.reader.close()
 
-        If more rows remain, store the cursor under the ID `number`.
-        """
-        if isinstance(page, Failed):
-            return page
-        if len(page.rows) > MAX_LENGTH:
-            if page.more is not None:
-                page.more.close()
-            return _ROW_TOO_LARGE
-        if not isinstance(page.more, LocalCursor):
-            return Rows(page.columns, page.rows, page.length, None)
-        self._cursors[number] = page.more
-        return Rows(page.columns, page.rows, page.length, number)
 
-    def _release_unused_view(self) -> None:
-        if self._reader is not None and self._position is None and not self._cursors:
-            self._reader.end_transaction()
+def _outcome(view: _View, page: Page | Failed, number: int) -> Rows | Failed:
+    """Convert `page` to a response. If more rows remain, store the cursor under `number`."""
+    if isinstance(page, Failed):
+        return page
+    if len(page.rows) > MAX_LENGTH:
+        if page.more is not None:
+            page.more.close()
+        return _ROW_TOO_LARGE
+    if not isinstance(page.more, LocalCursor):
+        return Rows(page.columns, page.rows, page.length, None)
+    view.cursors[number] = page.more
+    return Rows(page.columns, page.rows, page.length, number)
 
 
 def is_out_of_memory(outcome: object) -> bool:

@@ -145,7 +145,7 @@ class Writer:
         self.access = system_tables.access(self.connection)
         self.statements.compiler.set_access(self.access)
         # A restored file keeps its original page size.
-        self._wal_page_bytes = self.connection.pragma("page_size") + WAL_HEADER_BYTES
+        self.wal_page_bytes: int = self.connection.pragma("page_size") + WAL_HEADER_BYTES
         self.connection.set_wal_hook(self._count_wal)
         self.settings = UNSET
         """The current settings, without the user ID."""
@@ -164,7 +164,7 @@ class Writer:
         return self.wait_for_lock(tries)
 
     def _count_wal(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
-        self.wal_bytes = pages * self._wal_page_bytes
+        self.wal_bytes = pages * self.wal_page_bytes
         return apsw.SQLITE_OK
 
     def reconnect(self) -> None:

@@ -191,6 +191,15 @@ class Checkpoints:
         """Whether a checkpoint of a large write is in progress."""
         return self._busy and self._stores.machine.wal_bytes > MAX_WAL_FILE_BYTES
 
+    @property
+    def copied_bytes(self) -> int:
+        """The size of the WAL's part that was checkpointed before the last blocked restart."""
+        return self.blocked_at.copied_pages * self._stores.machine.wal_page_bytes
+
+    def retry_now(self) -> None:
+        """Skip the delay before the next attempt to restart the WAL."""
+        self._held_until = 0.0
+
     def stop(self) -> None:
         self._thread.shutdown(wait=True)
         self.close_database()

@@ -189,6 +189,8 @@ def measure(loop: ReplicaLoop) -> dict[str, Any]:
         "impaired": {_reason(each): each is impairment for each in Impairment if each},
         "raft_log_compactions": loop.log_compaction.compactions,
         "read_workers": loop.read_executor.pool.workers,
+        "read_snapshots": loop.read_executor.pool.holds,
+        "read_snapshots_waiting": loop.read_executor.pool.reads_at_limit,
         "read_worker_failures": loop.read_executor.pool.kills,
         "raft_elections": node_metrics.elections,
         "raft_leader_changes": node_metrics.leader_changes,

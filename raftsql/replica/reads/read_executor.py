@@ -12,6 +12,7 @@ batches, which `TimeSlices` schedules.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -19,12 +20,17 @@ from typing import Final
 from raftsql.engine.queries.reader import FatalReadError, Page, ReadBusy, ServerCursor
 from raftsql.raft.node import Node
 from raftsql.replica.reads.readers import OpenDatabase, SchemaNotLoaded
-from raftsql.replica.reads.worker_pool import WorkerPool
+from raftsql.replica.reads.worker_pool import TOO_MANY_HELD, WorkerPool
 from raftsql.replica.reads.worker_process import WorkerProcess
 from raftsql.replica.requests import Read, RequestStage, out_of_time
 from raftsql.sql.commands import Consistency, ErrorCode, Failed, encode
 from raftsql.util.threads import JobThread
 from raftsql.util.time_slices import TimeSlices
+
+log = logging.getLogger("raftsql.replica")
+
+WARNING_SECONDS: Final = 60.0
+"""Minimum interval between warnings about the limit on read views."""
 
 MAX_BATCH: Final = 64
 """Maximum number of reads in a batch.
@@ -71,6 +77,7 @@ class ReadExecutor:
             fail=fail,
         )
         self._is_stopped = False
+        self._next_warning = 0.0
         self._loader = JobThread("read-schema")
         self._postponed: list[Read] = []
         """The reads that wait while a thread loads the inline reader's schema."""
@@ -142,6 +149,12 @@ class ReadExecutor:
     def expire(self) -> None:
         """Stop the reads that have timed out or were cancelled. Call this periodically."""
         self.pool.expire()
+        if (waiting := self.pool.reads_at_limit) and self._loop.time() >= self._next_warning:
+            self._next_warning = self._loop.time() + WARNING_SECONDS
+            log.warning(
+                "%d reads are waiting, because %s. `raftsql status --activity` lists the open"
+                " transactions", waiting, TOO_MANY_HELD,
+            )  # fmt: skip
 
     def _reject(self, reads: list[Read], error: ReadBusy | FatalReadError) -> None:
         error_code, message = ErrorCode.OVERLOADED, str(error)

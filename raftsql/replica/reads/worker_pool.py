@@ -1,14 +1,20 @@
 """Schedules reads on worker processes: quotas, deadlines, read views and cursors.
 
-SQLite can't move a read view to another connection. So each `ReadView` has a worker to
-itself, from its first query until it closes. An autocommit read has a read view that closes after
-the last page. All reads of a transaction share one read view, and run one after another.
+An autocommit read has a `ReadView` that closes after the last page. All reads of a transaction
+share one read view, and run one after another. SQLite can't move a read view to another connection,
+so a read view stays in one worker, and a worker runs one query at a time. Three rules follow:
+
+* A worker's read views belong to one user, so killing it harms no other user.
+* A new read view gets a worker to itself, as long as its user's share of `MAX_WORKERS` lasts.
+* After that, it goes to the worker with the fewest read views that is not running a query. Its
+  first query therefore never waits for a neighbor's query, but its later ones may.
+
+Running reads, workers and held read views follow the rule of each user's quota (`share_left`). A
+read that exceeds a limit waits, in order.
 
 When a client abandons a read, the pool responds immediately and interrupts the worker. A worker
 that is stuck in a single SQLite step doesn't notice the interrupt, and is killed after a grace
-period. The client then gets an error for every further use of that read view.
-
-Running reads and open read views follow the rule of each user's quota (`share_left`).
+period. Every further use of its read views then fails.
 
 The pool performs no I/O and reads no clock by itself. In production its workers are processes; the
 simulator gives it workers that run in the same process.
@@ -17,10 +23,10 @@ simulator gives it workers that run in the same process.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import islice
+from itertools import count
 from typing import Final, Protocol, assert_never
 
 import apsw
@@ -41,19 +47,22 @@ MAX_RUNNING: Final = 16
 MAX_MEMORY_BYTES: Final = 1 << 30
 """Default for the memory limit of a worker."""
 
-MAX_HELD: Final = 64
-"""Maximum number of read views that stay open between requests.
+MAX_WORKERS: Final = 80
+"""Number of workers beyond which read views share workers.
 
-Each open read view occupies a worker and prevents the WAL from restarting.
+A worker takes about ten times the memory of a further connection.
 """
+
+MAX_HELD: Final = 1_024
+"""Maximum number of read views that stay open between requests."""
 
 MAX_CURSORS: Final = 8
 """Maximum number of partly read results in one transaction."""
 
-SMALL_VIEW_BYTES: Final = 8 << 20
-"""Memory use in bytes above which an open read view counts as large.
+SMALL_WORKER_BYTES: Final = 8 << 20
+"""Memory use in bytes above which a worker with open read views counts as large.
 
-All large read views together may use at most `max_memory_bytes`.
+All large workers together may use at most `max_memory_bytes` between their queries.
 """
 
 GRACE_MS: Final = 1_000
@@ -72,6 +81,19 @@ class Worker(Protocol):
         """Kill the worker. After this call, the worker reports neither responses nor its exit."""
 
 
+@dataclass(eq=False)
+class _Host:
+    """A worker, and the read views that it hosts."""
+
+    worker: Worker
+    user: int = 0
+    views: dict[ReadView, None] = field(default_factory=dict)
+    unsent: list[Request] = field(default_factory=list)
+    """The requests that wait for the end of the running query, which any request would stop."""
+    memory_bytes: int = 0
+    """The worker's memory use after its last response."""
+
+
 class _State(Enum):
     OPEN = "open"
     FINISHING = "finishing"
@@ -82,10 +104,13 @@ class _State(Enum):
 class ReadView:
     """A consistent view of the database, used by one autocommit query or one read transaction."""
 
-    def __init__(self, pool: WorkerPool, user: int, *, is_transaction: bool) -> None:
+    def __init__(self, pool: WorkerPool, number: int, user: int, *, is_transaction: bool) -> None:
         self._pool = pool
+        self.number = number
         self.user = user
         self.is_transaction = is_transaction
+        self.stays_open = is_transaction
+        """Whether the read view outlasts a request, and so counts toward `MAX_HELD`."""
         self.state = _State.OPEN if is_transaction else _State.FINISHING
         self.close_reason = ""
         self.position = ORIGIN
@@ -97,16 +122,9 @@ class ReadView:
 
         The leader validates them before the first write.
         """
-        self.worker: Worker | None = None
-        self.memory_bytes = 0
-        """The worker's memory use after its last response."""
+        self.host: _Host | None = None
         self.jobs: deque[_Job] = deque()
-        """The unfinished reads, in order.
-
-        Only the first read can be running or queued for a worker.
-        """
-        self.closed_cursors: list[int] = []
-        """The numbers of the cursors that the worker must close when it next becomes idle."""
+        """The unfinished reads, in order. Only the first one can be running or in a queue."""
 
     def finish(self) -> None:
         """Close the read view as soon as its reads and cursors are done."""
@@ -116,20 +134,15 @@ class ReadView:
 
     def close(self) -> None:
         """Close the read view now, and reject its unfinished reads."""
-        self._pool.close_view(self, "its transaction has ended")
+        self._pool.close_views([self], "its transaction has ended")
         self._pool.dispatch()
-
-    def close_cursor(self, cursor: WorkerCursor) -> None:
-        if cursor in self.running:
-            self.running.remove(cursor)
-            self.closed_cursors.append(cursor.number)
-            self._pool.release_unused(self)
 
 
 @dataclass(eq=False)
 class WorkerCursor(ServerCursor):
     """A cursor in a worker."""
 
+    pool: WorkerPool
     view: ReadView
     number: int
     statement_timeout_ms: int
@@ -137,7 +150,7 @@ class WorkerCursor(ServerCursor):
     """The entry for this result in the transaction's read set, if there is a transaction."""
 
     def close(self) -> None:
-        self.view.close_cursor(self)
+        self.pool.close_cursor(self)
 
 
 @dataclass(eq=False)
@@ -154,6 +167,24 @@ class _Job:
 
     The deadline is set when the job is cancelled or times out, and the client receives an error.
     """
+
+
+class _Queue(dict[int, OrderedDict[_Job, None]]):
+    """Jobs by user, in order of arrival. The user who was served most recently is last."""
+
+    def jobs(self) -> list[_Job]:
+        return [job for own in self.values() for job in own]
+
+    def add(self, job: _Job) -> None:
+        self.setdefault(job.view.user, OrderedDict())[job] = None
+
+    def discard(self, job: _Job) -> None:
+        user = job.view.user
+        if job in self.get(user, ()):
+            own = self.pop(user)
+            del own[job]
+            if own:
+                self[user] = own
 
 
 class WorkerPool:
@@ -179,14 +210,22 @@ class WorkerPool:
         self._respond = respond
         self._fail = fail
         self.max_running = MAX_RUNNING
+        self.max_workers = MAX_WORKERS
         self.max_memory_bytes = MAX_MEMORY_BYTES
-        self._waiting: dict[int, OrderedDict[_Job, None]] = {}
-        """The jobs that are ready to start, by user. The most recently served user is last."""
-        self._running: dict[Worker, _Job] = {}
+        self._numbers = count(1)
+        self._at_limit = _Queue()
+        """The jobs that wait until their read view may be held."""
+        self._waiting = _Queue()
+        """The jobs that wait for a worker."""
+        self._running: dict[_Host, _Job] = {}
         self._held: dict[ReadView, None] = {}
         """The read views that stay open between requests, oldest first."""
+        self._held_by: Counter[int] = Counter()
+        self._hosts: dict[Worker, _Host] = {}
+        """The workers that have a read view or a running job."""
         self._idle: dict[Worker, int] = {}
-        """The idle workers, each with the time at which it became idle."""
+        """The other workers, each with the time at which it became idle."""
+        self._is_paused = False
         self.kills = 0
         """Number of workers that ignored an interrupt, ran out of memory or crashed."""
 
@@ -196,15 +235,20 @@ class WorkerPool:
         return len(self._held)
 
     @property
+    def reads_at_limit(self) -> int:
+        """Number of reads that wait because their user may hold no further read view."""
+        return sum(map(len, self._at_limit.values()))
+
+    @property
     def views(self) -> set[ReadView]:
         """The read views that are open in workers."""
-        return {*self._held, *(job.view for job in self._running.values())}
+        hosted = (view for host in self._hosts.values() for view in host.views)
+        return {*hosted, *(job.view for job in self._running.values())}
 
     @property
     def workers(self) -> int:
         """Number of live workers."""
-        held = {view.worker for view in self._held if view.worker is not None}
-        return len(held.union(self._running, self._idle))
+        return len(self._hosts) + len(self._idle)
 
     # Requests.
 
@@ -213,12 +257,9 @@ class WorkerPool:
         user = read.counters.user
         read.detour = read.detour or "reads in a transaction"
         if read.hold is not None:
-            opened = ReadView(self, user, is_transaction=True)
-            if not self._hold(opened):
-                read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
-                return
+            opened = ReadView(self, next(self._numbers), user, is_transaction=True)
             read.view, read.hold = read.hold(opened), None
-        view = read.view or ReadView(self, user, is_transaction=False)
+        view = read.view or ReadView(self, next(self._numbers), user, is_transaction=False)
         assert isinstance(view, ReadView), "only the pool opens read views"
         self._enqueue(_Job(read, view))
 
@@ -248,23 +289,49 @@ class WorkerPool:
 
     # Scheduling.
 
+    def _wait(self, job: _Job) -> None:
+        """Queue the first job of a read view."""
+        view = job.view
+        may_run = not view.stays_open or view in self._held or self._hold_if_next(view)
+        (self._waiting if may_run else self._at_limit).add(job)
+
+    def _remove(self, job: _Job) -> None:
+        """Remove the first job of a read view, and queue the read view's next job."""
+        view = job.view
+        view.jobs.popleft()
+        if view.jobs:
+            self._wait(view.jobs[0])
+
     def dispatch(self) -> None:
-        """Start waiting jobs, giving priority to the user with the fewest running jobs."""
-        while self._waiting and len(self._running) < self.max_running:
-            running = Counter(job.view.user for job in self._running.values())
-            user = min(self._waiting, key=running.__getitem__)
-            if not self._has_share(running[user], len(self._running), self.max_running):
-                return
-            queue = self._waiting.pop(user)
-            job, _ = queue.popitem(last=False)
-            if queue:
-                self._waiting[user] = queue
+        """Start the waiting jobs that the limits allow."""
+        if self._at_limit:
+            self._admit()
+        while self._waiting and (job := self._next_job()) is not None:
+            self._waiting.discard(job)
             try:
                 self._start(job)
             except ReadBusy as error:
                 self._remove(job)
                 self._reject(job, ErrorCode.OVERLOADED, str(error))
                 self.release_unused(job.view)
+
+    def _admit(self) -> None:
+        for own in list(self._at_limit.values()):
+            while own and self._hold((job := next(iter(own))).view):
+                self._at_limit.discard(job)
+                self._waiting.add(job)
+
+    def _next_job(self) -> _Job | None:
+        """Return the oldest job that can start, preferring users with few running jobs."""
+        running = Counter([host.user for host in self._running])
+        for user in sorted(self._waiting, key=running.__getitem__):
+            if not self._has_share(running[user], len(self._running), self.max_running):
+                break
+            for job in self._waiting[user]:
+                host = job.view.host
+                if not (self._is_paused if host is None else host in self._running):
+                    return job
+        return None
 
     def _has_share(self, own: int, total: int, limit: int) -> bool:
         """Return whether a user may take another slot. A cluster without users has no shares."""
@@ -275,7 +342,7 @@ class WorkerPool:
         max_rows = read.page_rows or MAX_PAGE_ROWS
         request: Request
         if job.cursor is not None:
-            request = read_worker.Fetch(job.cursor.number, max_rows)
+            request = read_worker.Fetch(view.number, job.cursor.number, max_rows)
         elif len(view.running) >= MAX_CURSORS:
             raise ReadBusy(
                 f"too many partly read results in this transaction (maximum {MAX_CURSORS});"
@@ -284,6 +351,7 @@ class WorkerPool:
         else:
             permissions = self._access().permissions(read.counters.user)
             request = read_worker.Query(
+                view.number,
                 read.sql,
                 read.parameters,
                 read.counters,
@@ -292,63 +360,100 @@ class WorkerPool:
                 view.is_transaction,
                 read.case_sensitive_like,
             )
-        if view.worker is None:
-            view.worker = self._idle.popitem()[0] if self._idle else self._start_worker()
-        self._running[view.worker], job.started_ms = job, self._now_ms()
-        read.started_ms = job.started_ms
-        view.worker.send(request)
+        if view.host is None:
+            view.host = self._choose_host(view.user)
+            view.host.views[view] = None
+        self._running[view.host] = job
+        read.started_ms = job.started_ms = self._now_ms()
+        view.host.worker.send(request)
 
-    def _remove(self, job: _Job) -> None:
-        """Remove the first job of a read view, and queue the read view's next job."""
-        view = job.view
-        view.jobs.popleft()
-        if view.jobs:
-            self._wait(view.jobs[0])
+    def _choose_host(self, user: int) -> _Host:
+        """Return the worker for a new read view. Raises ReadBusy.
 
-    def _wait(self, job: _Job) -> None:
-        self._waiting.setdefault(job.view.user, OrderedDict())[job] = None
+        A user whose workers are all running a query gets another one, even beyond the share. The
+        limit on running reads bounds that excess.
+        """
+        own = [host for host in self._hosts.values() if host.user == user]
+        if not self._has_share(len(own), len(self._hosts), self.max_workers):
+            free = [host for host in own if host not in self._running]
+            if free:
+                return min(free, key=lambda host: len(host.views))
+        worker = self._idle.popitem()[0] if self._idle else self._start_worker()
+        host = self._hosts[worker] = _Host(worker, user)
+        return host
 
-    def _withdraw(self, job: _Job) -> None:
-        """Take a job out of its user's queue."""
-        queue = self._waiting[job.view.user]
-        del queue[job]
-        if not queue:
-            del self._waiting[job.view.user]
+    def _tell(self, host: _Host, request: Request) -> None:
+        """Send a request that has no response, as soon as the worker is not running a query."""
+        if host in self._running:
+            host.unsent.append(request)
+        else:
+            host.worker.send(request)
 
     # Worker events.
 
     def responded(self, worker: Worker, response: Response) -> None:
         """Handle a worker's response to its running job."""
-        job = self._running.pop(worker)
+        host = self._hosts[worker]
+        job = self._running.pop(host)
         view, outcome = job.view, response.outcome
-        view.position, view.memory_bytes = response.position, response.memory_bytes
-        self._remove(job)
+        host.memory_bytes = response.memory_bytes
+        while host.unsent:
+            worker.send(host.unsent.pop(0))
+        if view.state is _State.CLOSED:
+            self._release_if_empty(host)
+        else:
+            view.position = response.position
+            self._remove(job)
+            if not response.is_open:
+                self._leave_host(view, is_open=False)
         if job.cursor is not None and not (isinstance(outcome, Rows) and outcome.cursor):
             view.running.discard(job.cursor)
         if read_worker.is_out_of_memory(outcome):
             outcome = self._out_of_memory()
         if not response.is_usable:
-            self._lose_worker(view, "an earlier query ran out of memory or disk space")
+            self.kills += 1
+            self._kill(worker, "a query in its worker process ran out of memory or disk space")
+        self._finish(job, outcome)
+        self.release_unused(view)
+        if host.memory_bytes > SMALL_WORKER_BYTES:
+            self._limit_held_memory()
+        self.dispatch()
+
+    def _finish(self, job: _Job, outcome: Rows | Failed | Unavailable | Corrupted) -> None:
         match outcome:
             case Corrupted():
                 self._fail(outcome.error())
                 if job.kill_at_ms is None:
                     self._reject(job, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
             case _ if job.kill_at_ms is not None:
-                if isinstance(outcome, Rows) and outcome.cursor and job.cursor is None:
-                    view.closed_cursors.append(outcome.cursor)
+                host = job.view.host
+                if isinstance(outcome, Rows) and outcome.cursor and host is not None:
+                    self._tell(host, read_worker.CloseCursor(job.view.number, outcome.cursor))
             case Unavailable(message):
                 self._reject(
                     job, ErrorCode.CURSOR_CLOSED if job.cursor else ErrorCode.OVERLOADED, message
                 )
+            case Rows(cursor=int()) if job.view.host is not None and not job.view.stays_open:
+                self._keep_first_page(job, outcome)
             case Rows() | Failed():
                 self._deliver(job, outcome)
             case _:
                 assert_never(outcome)
-        self.release_unused(view)
-        if view.memory_bytes > SMALL_VIEW_BYTES:
-            self._limit_held_memory()
-        self.dispatch()
+
+    def _keep_first_page(self, job: _Job, rows: Rows) -> None:
+        """Handle an autocommit query that turns out to need a cursor.
+
+        If its read view can't be held, the query runs again when it can. Queries with small
+        results thus never wait for that limit.
+        """
+        view = job.view
+        view.stays_open = True
+        if self._hold_if_next(view):
+            self._deliver(job, rows)
+        else:
+            self._leave_host(view, is_open=True)
+            view.jobs.append(job)
+            self._at_limit.add(job)
 
     def _deliver(self, job: _Job, outcome: Rows | Failed) -> None:
         read, view, cursor = job.read, job.view, None
@@ -356,12 +461,9 @@ class WorkerPool:
             page: Page | Failed = outcome
         else:
             if outcome.cursor is not None:
-                cursor = job.cursor or WorkerCursor(view, outcome.cursor, read.statement_timeout_ms)
+                timeout_ms = read.statement_timeout_ms
+                cursor = job.cursor or WorkerCursor(self, view, outcome.cursor, timeout_ms)
                 view.running.add(cursor)
-                if view not in self._held and not self._hold(view):
-                    cursor.close()
-                    read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
-                    return
             page = Page(outcome.columns, outcome.rows, outcome.length, cursor)
         if job.cursor is not None:
             if job.cursor.recorded is not None:
@@ -383,26 +485,19 @@ class WorkerPool:
 
     def exited(self, worker: Worker, *, crashed: bool) -> None:
         """Handle the exit of a worker, caused either by a crash or by closing the database."""
-        if self._idle.pop(worker, None) is not None:
-            worker.kill()
-            return
-        job = self._running.pop(worker, None)
-        view = job.view if job else next(s for s in self._held if s.worker is worker)
-        if job is not None:
-            self._remove(job)
-        if crashed:
-            self._lose_worker(view, "its worker process has crashed")
+        host = self._hosts.get(worker)
+        if host is None or not crashed:
+            self._kill(worker, "the database was replaced")
         else:
-            worker.kill()
-            view.worker = None
-            self.close_view(view, "the database was replaced")
-        if job is not None and job.kill_at_ms is None:
-            if crashed:  # This is a result, so that no client retries the query on another node.
-                self._respond(job.read, _CRASHED)
-            elif job.cursor is None and not view.is_transaction:
-                job.read.reply.rejected(ErrorCode.OVERLOADED, "the database is being replaced")
+            self.kills += 1
+            job = self._running.get(host)
+            if job is not None and job.kill_at_ms is None:
+                job.view.jobs.popleft()
             else:
-                _reject_as_closed(job)
+                job = None
+            self._kill(worker, "its worker process has crashed")
+            if job is not None:  # This is a result, so that no client retries it on another node.
+                self._respond(job.read, _CRASHED)
         self.dispatch()
 
     # Deadlines.
@@ -410,113 +505,186 @@ class WorkerPool:
     def expire(self) -> None:
         """Stop reads that timed out or were cancelled, and workers that were idle for IDLE_MS."""
         now_ms = self._now_ms()
-        for worker, job in list(self._running.items()):
-            if self._running.get(worker) is not job:
+        for host, job in list(self._running.items()):
+            if self._running.get(host) is not job:
                 continue
             if job.kill_at_ms is None and (error := _reason_to_stop(job, now_ms)):
-                job.kill_at_ms = now_ms + GRACE_MS
+                self._interrupt(host, job)
                 self._reject(job, *error)
-                if self._running.get(worker) is job:
-                    worker.send(read_worker.Interrupt())
             elif job.kill_at_ms is not None and job.kill_at_ms <= now_ms:
-                self._lose_worker(job.view, "an earlier query could not be interrupted")
+                self.kills += 1
+                self._kill(host.worker, "a query in its worker process could not be interrupted")
         self._expire_waiting(now_ms)
         for worker in [w for w, since_ms in self._idle.items() if now_ms - since_ms > IDLE_MS]:
             del self._idle[worker]
             worker.kill()
         self.dispatch()
 
+    def _interrupt(self, host: _Host, job: _Job) -> None:
+        job.kill_at_ms = self._now_ms() + GRACE_MS
+        host.worker.send(read_worker.Interrupt())
+
     def _expire_waiting(self, now_ms: int) -> None:
-        late: list[_Job] = []
-        for view in self._held:
-            queued = {job: is_abandoned(job.read, now_ms) for job in islice(view.jobs, 1, None)}
-            if any(queued.values()):
-                late += [job for job in queued if queued[job]]
-                view.jobs = deque(job for job in view.jobs if not queued.get(job))
-        for job in [job for queue in self._waiting.values() for job in queue]:
+        late: dict[_Job, str] = {}
+        queued = [*self._waiting.jobs(), *self._at_limit.jobs()]
+        for view in [job.view for job in (*self._running.values(), *queued)]:
+            if len(view.jobs) > 1:
+                for job in list(view.jobs)[1:]:
+                    if is_abandoned(job.read, now_ms):
+                        late[job] = "the transaction's earlier query finished"
+                        view.jobs.remove(job)
+        for job in queued:
             if is_abandoned(job.read, now_ms):
-                late.append(job)
+                late[job] = self._describe_wait(job.view)
                 self._withdraw(job)
                 self._remove(job)
-        for job in late:
-            waited_for = "a worker was available (see max_read_workers)"
+        for job, waited_for in late.items():
             self._reject(job, *out_of_time(waited_for, cancelled=job.read.cancelled))
             self.release_unused(job.view)
+
+    def _describe_wait(self, view: ReadView) -> str:
+        if view.stays_open and view not in self._held:
+            return f"a read snapshot was available: {TOO_MANY_HELD}"
+        if view.host in self._running:
+            return "another query of this user finished in the same worker process"
+        return "a worker was available (see max_read_workers)"
+
+    def _withdraw(self, job: _Job) -> None:
+        self._waiting.discard(job)
+        if self._at_limit:
+            self._at_limit.discard(job)
 
     # Read views.
 
     def _hold(self, view: ReadView) -> bool:
         """Keep `view` open between requests. Return False if its user has no room for it."""
-        own = sum(held.user == view.user for held in self._held)
-        if not self._has_share(own, len(self._held), MAX_HELD):
+        if not self._has_share(self._held_by[view.user], len(self._held), MAX_HELD):
             return False
         self._held[view] = None
+        self._held_by[view.user] += 1
         return True
 
+    def _hold_if_next(self, view: ReadView) -> bool:
+        return view.user not in self._at_limit and self._hold(view)
+
     def _limit_held_memory(self) -> None:
-        """Close the largest read views until the large ones fit in the memory limit."""
-        large = [view for view in self._held if view.memory_bytes > SMALL_VIEW_BYTES]
-        large.sort(key=lambda view: view.memory_bytes)
-        while sum(view.memory_bytes for view in large) > self.max_memory_bytes:
-            self._lose_worker(large.pop(), "the open results together exceed max_read_memory_bytes")
+        """Kill large workers until the rest fit, starting with the user who has the most memory."""
+        while True:
+            large = [h for h in self._hosts.values() if h.memory_bytes > SMALL_WORKER_BYTES]
+            by_user: Counter[int] = Counter()
+            for host in large:
+                by_user[host.user] += host.memory_bytes
+            if by_user.total() <= self.max_memory_bytes:
+                return
+            largest = max(large, key=lambda host: (by_user[host.user], host.memory_bytes))
+            self.kills += 1
+            self._kill(largest.worker, "the open results together exceed max_read_memory_bytes")
+
+    def close_cursor(self, cursor: WorkerCursor) -> None:
+        view = cursor.view
+        if cursor in view.running:
+            view.running.remove(cursor)
+            if view.host is not None:
+                self._tell(view.host, read_worker.CloseCursor(view.number, cursor.number))
+            self.release_unused(view)
 
     def release_unused(self, view: ReadView) -> None:
-        """Close `view` if no read or cursor needs it.
-
-        If the read view's worker is idle, also tell the worker which cursors were closed.
-        """
-        worker = view.worker
-        if worker in self._running:
-            return
-        while worker is not None and view.closed_cursors:
-            worker.send(read_worker.CloseCursor(view.closed_cursors.pop()))
+        """Close `view` if no read or cursor needs it."""
         if view.state is _State.FINISHING and not (view.jobs or view.running):
-            self.close_view(view, "its transaction or result has ended")
+            self.close_views([view], "its transaction or result has ended")
+            if self._at_limit:
+                self.dispatch()
 
-    def close_view(self, view: ReadView, reason: str, error_code: ErrorCode | None = None) -> None:
-        """Close a read view, reject its unfinished reads, and release its worker."""
-        if view.state is _State.CLOSED:
-            return
-        view.state, view.close_reason = _State.CLOSED, reason
-        worker, view.worker = view.worker, None
-        jobs, view.jobs = view.jobs, deque()
-        view.running.clear()
-        if worker is not None and worker in self._running:
-            del self._running[worker]
-            worker.kill()
-        else:
-            if jobs:
-                self._withdraw(jobs[0])
-            if worker is not None:
-                if view in self._held:
-                    worker.send(read_worker.Reset())
-                self._idle[worker] = self._now_ms()
-        self._held.pop(view, None)
-        for job in jobs:
-            if job.kill_at_ms is None:
-                _reject_as_closed(job, error_code)
+    def close_views(
+        self, views: Iterable[ReadView], reason: str, error_code: ErrorCode | None = None
+    ) -> None:
+        """Close read views, and reject their unfinished reads.
 
-    def _lose_worker(self, view: ReadView, reason: str) -> None:
-        """Kill a read view's worker, and close the read view."""
-        self.kills += 1
-        if view.worker is not None and view.worker not in self._running:
-            view.worker.kill()
-            view.worker = None
-        self.close_view(view, reason)
+        A rejection may cause further requests, so all read views are closed before the first one.
+        """
+        unfinished: list[_Job] = []
+        for view in views:
+            if view.state is _State.CLOSED:
+                continue
+            view.state, view.close_reason = _State.CLOSED, reason
+            view.running.clear()
+            if view.jobs:
+                unfinished += self._take_jobs(view)
+            if view in self._held:
+                del self._held[view]
+                self._held_by[view.user] -= 1
+            if view.host is not None:
+                self._leave_host(view, is_open=True)
+        for job in unfinished:
+            _reject_as_closed(job, error_code)
+
+    def _take_jobs(self, view: ReadView) -> list[_Job]:
+        """Stop a read view's jobs, and return those whose clients still need a response."""
+        first, host = view.jobs[0], view.host
+        unfinished = [job for job in view.jobs if job.kill_at_ms is None]
+        view.jobs.clear()
+        self._withdraw(first)
+        if host is not None and self._running.get(host) is first and first.kill_at_ms is None:
+            self._interrupt(host, first)
+        return unfinished
+
+    def _leave_host(self, view: ReadView, *, is_open: bool) -> None:
+        """Take a read view from its worker. `is_open` is whether the worker may still have it."""
+        host, view.host = view.host, None
+        assert host is not None, "the read view has a worker"
+        del host.views[view]
+        if is_open:
+            self._tell(host, read_worker.CloseView(view.number))
+        self._release_if_empty(host)
+
+    def _release_if_empty(self, host: _Host) -> None:
+        if not (host.views or host in self._running):
+            del self._hosts[host.worker]
+            self._idle[host.worker] = self._now_ms()
+
+    def _kill(self, worker: Worker, reason: str) -> None:
+        """Kill a worker, and close its read views."""
+        self.close_views(self._forget(worker), reason)
+
+    def _forget(self, worker: Worker) -> list[ReadView]:
+        """Kill a worker, and return the read views that it had."""
+        worker.kill()
+        self._idle.pop(worker, None)
+        if (host := self._hosts.pop(worker, None)) is None:
+            return []
+        self._running.pop(host, None)
+        for view in host.views:
+            view.host = None
+        return list(host.views)
+
+    # Making room for a restart of the WAL, and stopping.
+
+    def pause(self) -> None:
+        """Make new read views wait until `resume` is called."""
+        self._is_paused = True
+
+    def resume(self) -> None:
+        self._is_paused = False
+        self.dispatch()
+
+    def evict(self, reason: str) -> int:
+        """Close all read views that are open in workers, and return their number."""
+        views = [view for host in self._hosts.values() for view in host.views]
+        self.close_views(views, reason)
+        return len(views)
 
     def stop(self) -> None:
         """Reject all reads and kill all workers, for shutdown."""
-        waiting = [job for queue in self._waiting.values() for job in queue]
-        busy = [job.view for job in (*waiting, *self._running.values())]
-        for view in [*busy, *self._held]:
-            self.close_view(view, "the node is shutting down", ErrorCode.SHUTTING_DOWN)
-        while self._idle:
-            self._idle.popitem()[0].kill()
+        views = [job.view for job in (*self._waiting.jobs(), *self._at_limit.jobs())]
+        for worker in [*self._hosts, *self._idle]:
+            views += self._forget(worker)
+        views += self._held
+        self.close_views(views, "the node is shutting down", ErrorCode.SHUTTING_DOWN)
 
 
-_TOO_MANY_HELD: Final = (
-    f"too many partly read results and open read transactions on this node (maximum {MAX_HELD}, of"
-    " which one user may have half); finish or close some"
+TOO_MANY_HELD: Final = (
+    "too many read transactions and partly read results are open on this node (maximum"
+    f" {MAX_HELD}, of which one user may have half); finish or close some"
 )
 
 _CRASHED: Final = Failed(
@@ -540,7 +708,11 @@ def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:
 
 
 def _reject_as_closed(job: _Job, error_code: ErrorCode | None = None) -> None:
-    error_code = error_code or (
-        ErrorCode.TRANSACTION_ABORTED if job.cursor is None else ErrorCode.CURSOR_CLOSED
-    )
-    job.read.reply.rejected(error_code, f"the read snapshot is closed: {job.view.close_reason}")
+    if job.cursor is not None:
+        default = ErrorCode.CURSOR_CLOSED
+    elif job.view.is_transaction:
+        default = ErrorCode.TRANSACTION_ABORTED
+    else:
+        default = ErrorCode.OVERLOADED  # The client has seen no rows, so it can retry.
+    message = f"the read snapshot is closed: {job.view.close_reason}"
+    job.read.reply.rejected(error_code or default, message)

@@ -24,6 +24,7 @@ from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.raft.messages import Position
 from raftsql.replica.reads import worker_pool
+from raftsql.replica.requests import Read
 from raftsql.sql.allowlist import GET_PRAGMAS
 from raftsql.sql.commands import (
     Column,
@@ -32,7 +33,7 @@ from raftsql.sql.commands import (
     Parameters,
 )
 from tests.support.engine import store_position
-from tests.support.readers import Readers, Rejected
+from tests.support.readers import Outcome, Readers, Rejected
 
 SMALL = 10
 MANY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) SELECT i FROM n"
@@ -178,11 +179,12 @@ def test_page_is_limited_in_bytes_but_has_at_least_one_row(readers: Readers) -> 
 
 def test_cursor_limit_leaves_room_for_short_reads(readers: Readers) -> None:
     held = [remaining_cursor(readers.read(MANY, [100], page_rows=SMALL)) for _ in range(2)]
-    with pytest.raises(Rejected):
-        readers.read(MANY, [100], page_rows=SMALL)
+    waiting = Outcome()
+    readers.pool.submit(Read(MANY, [100], waiting, page_rows=SMALL))
+    assert waiting.value is None
     assert rows(readers.read("SELECT 1")) == [[1]]
     held[0].close()
-    assert page(readers.read(MANY, [100], page_rows=SMALL)).more is not None
+    assert page(waiting.get()).more is not None
 
 
 def test_rejects_fetch_from_closed_cursor(readers: Readers) -> None:
@@ -451,7 +453,7 @@ def test_explain_is_not_cached_across_schema_changes(tmp_path: Path) -> None:
         writer.execute("DROP TABLE t; CREATE TABLE t (a, b, c DEFAULT 'z')")
     writer.close()
     (worker,) = readers.pool._idle
-    reader = worker.query_worker._reader
+    reader = worker.query_worker._spare[False].reader
     hits = reader.connection.cache_stats(True)["entries"]
     assert not [one for one in hits if one["query"].lstrip("/* c").lower().startswith("explain")]
     readers.close()
