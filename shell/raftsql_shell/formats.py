@@ -357,11 +357,12 @@ def _is_plain(column: Sequence[Any], kinds: set[type]) -> bool:
 def _field(value: Any, null: str) -> str:
     if value is None:
         return null
-    if not isinstance(value, str):
+    if not isinstance(value, str | bytes):
         return _other(value)
-    if not value or _QUOTED.search(value) or (null and value == null):
-        return '"' + value.replace('"', '""') + '"'
-    return value
+    text = value if isinstance(value, str) else value.hex()
+    if not text or _QUOTED.search(text) or text == null:
+        return '"' + text.replace('"', '""') + '"'
+    return text
 
 
 def _cell(value: Any, null: str) -> str:

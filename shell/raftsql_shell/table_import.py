@@ -7,10 +7,12 @@ If an import fails, the error gives the line number and the number of rows that 
 
 from __future__ import annotations
 
+import binascii
 import csv
 import itertools
 import json
 import re
+import reprlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
@@ -39,6 +41,8 @@ class ImportOptions:
     empty_is_null: bool = True
     """Whether an unquoted empty CSV field is NULL. A quoted empty field is always an empty
     string."""
+    null: str | None = None
+    """The text of a field that is also NULL, unless it is quoted."""
     separator: str = ","
     header: str = "auto"
     """Whether the first line is a header: `yes`, `no` or `auto`. With `auto`, the first line is
@@ -63,7 +67,8 @@ def parse_options(arguments: Iterable[str]) -> ImportOptions:
             values |= _SWITCHES[option]
             continue
         value = next(remaining, "")
-        if value not in _CHOICES.get(option, ()) and (option, len(value)) != ("--separator", 1):
+        is_text = (option == "--separator" and len(value) == 1) or (option == "--null" and value)
+        if not is_text and value not in _CHOICES.get(option, ()):
             raise CommandError(f"unknown option or invalid value: {option}; see .help import")
         values[option[2:]] = value
     return ImportOptions(**values)
@@ -131,7 +136,8 @@ class Import:
         column_list = ",".join(quote_name(column) for column in columns)
         placeholders = ",".join("?" * len(columns))
         sql = f"INSERT INTO {quote_name(self._table)}({column_list}) VALUES({placeholders})"
-        for chunk in self._chunked(self._validated(rows, len(columns))):
+        rows = _with_blobs(self._validated(rows, len(columns)), self._blob_columns(columns))
+        for chunk in self._chunked(rows):
             self._send(sql, chunk)
             yield
 
@@ -178,6 +184,12 @@ class Import:
                     "or use --header no if the first line is data"
                 )
         return rows, names or existing
+
+    def _blob_columns(self, columns: list[str]) -> dict[int, str]:
+        """Return those of the file's columns that the table declares as BLOB, by position."""
+        sql = "SELECT name FROM pragma_table_xinfo(?) WHERE type LIKE '%BLOB%'"
+        blobs = {name.casefold() for (name,) in self._connection.execute(sql, (self._table,))}
+        return {k: name for k, name in enumerate(columns) if name.casefold() in blobs}
 
     def _create(self, names: list[str], sample: list[list[Any]]) -> None:
         for separator in ";|\t":
@@ -235,7 +247,7 @@ class Import:
         try:
             for line, row in rows:
                 chunk.append((line, row))
-                characters += 8 * len(row) + sum([len(e) for e in row if type(e) is str])
+                characters += 8 * len(row) + sum([len(e) for e in row if type(e) in (str, bytes)])
                 if len(chunk) >= CHUNK_ROWS or characters >= CHUNK_CHARACTERS:
                     yield chunk
                     chunk, characters = [], 0
@@ -282,6 +294,22 @@ class Import:
         return CommandError(f"{self._path.name}, {place}: {reason}; {outcome}")
 
 
+def _with_blobs(rows: NumberedRows, columns: dict[int, str]) -> NumberedRows:
+    r"""Decode the hexadecimal text in the given columns. PostgreSQL writes \x before it."""
+    for line, row in rows:
+        for position, column in columns.items():
+            if isinstance(text := row[position], str):
+                try:
+                    row[position] = binascii.unhexlify(text.removeprefix("\\x"))
+                except ValueError:
+                    raise LineError(
+                        line,
+                        f"the BLOB column {column} requires pairs of hexadecimal digits, not "
+                        f"{reprlib.repr(text)} (use a TEXT column for text)",
+                    ) from None
+        yield line, row
+
+
 # File parsers. Files are decoded line by line, so that a decoding error has a line number.
 
 MAX_FIELD_BYTES: Final = 64 << 20
@@ -309,7 +337,7 @@ def open_source(
     lines = _lines(file)
     if kind == "jsonl":
         return _json_rows(lines)
-    return None, _tsv_rows(lines) if kind == "tsv" else _csv_rows(lines, options)
+    return None, _tsv_rows(lines, options.null) if kind == "tsv" else _csv_rows(lines, options)
 
 
 def _lines(file: IO[bytes]) -> Iterator[str]:
@@ -332,11 +360,12 @@ def _csv_rows(lines: Iterator[str], options: ImportOptions) -> NumberedRows:
     csv.field_size_limit(MAX_FIELD_BYTES)
     lines, raw_lines = itertools.tee(lines)
     reader = csv.reader(lines, strict=True, delimiter=options.separator)
+    nulls = {options.null, "" if options.empty_is_null else None}
     begins = 1
     try:
         for row in reader:
             record = "".join(itertools.islice(raw_lines, reader.line_num + 1 - begins))
-            yield begins, _with_nulls(row, record) if options.empty_is_null and "" in row else row
+            yield begins, row if nulls.isdisjoint(row) else _with_nulls(row, record, nulls)
             begins = reader.line_num + 1
     except csv.Error as error:
         reason = str(error)
@@ -345,8 +374,8 @@ def _csv_rows(lines: Iterator[str], options: ImportOptions) -> NumberedRows:
         raise LineError(begins, reason) from None
 
 
-def _with_nulls(row: list[str], record: str) -> list[Any]:
-    """Replace the unquoted empty fields of a row with None. `record` is the row's source text.
+def _with_nulls(row: list[str], record: str, nulls: set[str | None]) -> list[Any]:
+    """Replace the unquoted fields that are in `nulls` with None. `record` is the row's source text.
 
     Before Python 3.13, `csv.reader` can't report whether a field was quoted.
     """
@@ -354,20 +383,20 @@ def _with_nulls(row: list[str], record: str) -> list[Any]:
     position = 0
     for field in row:
         is_quoted = record.startswith('"', position)
-        values.append(field if field or is_quoted else None)
+        values.append(None if field in nulls and not is_quoted else field)
         quotes = 2 + field.count('"') if is_quoted else 0
         position += len(field) + quotes + 1
     return values
 
 
-def _tsv_rows(lines: Iterator[str]) -> NumberedRows:
+def _tsv_rows(lines: Iterator[str], null: str | None) -> NumberedRows:
     def unescape(escape: re.Match[str]) -> str:
         return _UNESCAPED.get(escape[1], escape[0])
 
     for number, line in enumerate(lines, 1):
         fields: list[Any] = line.rstrip("\r\n").split("\t")
-        if "\\" in line:
-            fields = [None if field == "\\N" else _ESCAPE.sub(unescape, field) for field in fields]
+        if "\\" in line or null in fields:
+            fields = [None if f in ("\\N", null) else _ESCAPE.sub(unescape, f) for f in fields]
         yield number, fields
 
 

@@ -57,6 +57,47 @@ def test_empty_text_option_keeps_empty_strings(
     assert rows(server) == [(1, "")]
 
 
+@pytest.mark.parametrize(
+    ("name", "content", "last"),
+    [("t.csv", '1,NA\n2,\n3,NAN\n4,"NA"\n', "NA"), ("t.tsv", "1\tNA\n2\t\\N\n3\tNAN\n4\t\n", "")],
+)
+def test_null_option_adds_a_marker(
+    server: ShellServer, table: CapturingShell, tmp_path: Path, name: str, content: str, last: str
+) -> None:
+    load(table, tmp_path / name, content, "--null NA")
+    assert rows(server) == [(1, None), (2, None), (3, "NAN"), (4, last)]
+
+
+def test_null_marker_does_not_make_new_column_text(
+    server: ShellServer, shell: CapturingShell, tmp_path: Path
+) -> None:
+    load(shell, tmp_path / "t.csv", "a,b\n1,NA\n2,5\n", "--null NA")
+    assert rows(server) == [(1, None), (2, 5)]
+
+
+@pytest.mark.parametrize("kind", ["csv", "tsv", "jsonl"])
+def test_export_and_import_preserve_blobs(
+    server: ShellServer, shell: CapturingShell, tmp_path: Path, kind: str
+) -> None:
+    shell.type("CREATE TABLE t(a INTEGER, b blob);")
+    shell.type("INSERT INTO t VALUES (1, x'00ff'), (2, x''), (3, NULL), (4, x'1234');")
+    before = rows(server)
+    shell.type(f".mode {kind}")
+    exported = shell.type("SELECT b, a FROM t;")
+    shell.type("DELETE FROM t;")
+    load(shell, tmp_path / f"t.{kind}", exported)
+    assert rows(server) == before
+
+
+@pytest.mark.parametrize("text", ["hello", "abc", "00 ff", "0x00", "é0"])
+def test_stops_at_blob_that_is_not_hexadecimal(
+    server: ShellServer, shell: CapturingShell, tmp_path: Path, text: str
+) -> None:
+    shell.type("CREATE TABLE t(a INTEGER, b BLOB);")
+    assert "line 2" in load(shell, tmp_path / "t.csv", f"1,\\x00FF\n2,{text}\n")
+    assert rows(server) == [(1, b"\x00\xff")]
+
+
 def test_header_columns_may_be_in_any_order(
     server: ShellServer, table: CapturingShell, tmp_path: Path
 ) -> None:

@@ -285,7 +285,7 @@ def read(shell: Shell, file: str) -> None:
 def import_(shell: Shell, file: str, table: str, *arguments: str) -> None:
     """Import a CSV, TSV or JSON Lines file into a table.
 
-    The table is created if it does not exist.
+    The table is created if it does not exist. The fields of BLOB columns must be hexadecimal.
 
     --csv, --tsv, --jsonl      File format (default: determined by the file extension).
     --separator CHAR           Field separator for CSV (default: comma).
@@ -295,6 +295,7 @@ def import_(shell: Shell, file: str, table: str, *arguments: str) -> None:
     --header yes|no            Whether the first line is a header. By default, it is a header if
                                the table is new or if all its fields are column names.
     --empty-text               Import unquoted empty CSV fields as empty strings instead of NULL.
+    --null TEXT                Import unquoted CSV or TSV fields with this text as NULL.
     """
     from raftsql_shell.table_import import Import, parse_options
 
