@@ -304,9 +304,10 @@ def deleted_customers(session: Session) -> None:
         connection.execute("CREATE TABLE customers(id INTEGER PRIMARY KEY, name)")
         connection.execute("INSERT INTO customers(name) VALUES ('Anna'), ('Boris')")
         connection.execute("DELETE FROM customers")
+        connection.execute("INSERT INTO customers(name) VALUES ('Clara')")  # She takes Anna's id.
     machines.wait_until_archived()
     session.run("raftsql history customers --json")
-    entry = json.loads(session.output)[-1]["entry"] - 1
+    entry = json.loads(session.output)[-2]["entry"] - 1
     session.hooks["raftsql branch"] = lambda _, line: line.replace("48212", str(entry))
 
 
@@ -416,7 +417,8 @@ def create_sqlite_file(session: Session) -> None:
 
 def create_csv_export(session: Session) -> None:
     """Create the file that the PostgreSQL migration guide exports with psql."""
-    (session.directory / "person.csv").write_text("id,name,active\n1,Ada,1\n2,Grace,0\n")
+    rows = "1,1,2026-04-24 09:12:48.081,00ff\n2,0,2026-05-01 23:30:00,\n"
+    (session.directory / "person.csv").write_text(f"id,active,joined,photo\n{rows}")
 
 
 def run_uvicorn_in_background(session: Session) -> None:

@@ -147,18 +147,21 @@ def test_deleted_rows(tenants: Tenants) -> None:
         billing.execute("CREATE TABLE customers(id INTEGER PRIMARY KEY, name)")
         billing.execute("INSERT INTO customers(name) VALUES ('Anna'), ('Boris')")
         billing.execute("DELETE FROM customers")
+        billing.execute("INSERT INTO customers(name) VALUES ('Clara')")  # She takes Anna's id.
     wait_for_archive(tenants, "billing")
     (history,) = steps("deleted-rows", "raftsql history")
     (writes,) = tenants.operator(database="billing").run_all([f"{history} --json"])
-    entry = json.loads(writes.stdout)[-1]["entry"] - 1
+    entry = json.loads(writes.stdout)[-2]["entry"] - 1
     with Cluster(tenants.directory) as temporary:
         before = temporary.node(name="before")
         actual = {"before --entry 48212": f"{before.directory} --entry {entry}"}
         operator = tenants.operator(None, actual | {"127.0.0.1:4011": before.address}, "billing")
         operator.run_all(steps("deleted-rows", "raftsql branch"))
         before.start().wait_until_ready()
-        *_, rows = operator.run_all(steps("deleted-rows", "raftsql 127.0.0.1", "raftsql -f"))
-    assert rows.stdout.split() == ["id,name", "1,Anna", "2,Boris"]
+        operator.run_all(steps("deleted-rows", "raftsql 127", "raftsql --format", "raftsql -c"))
+    with tenants.connect("billing", "root") as billing:
+        rows = billing.execute("SELECT * FROM customers").fetchall()
+    assert rows == [(1, "Clara"), (2, "Boris"), (3, "Anna")]
     tenants.check()
 
 
