@@ -37,6 +37,18 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y age
       - run: make test-full PYTHON=${{ matrix.python }}
 
+  # The backend overrides private methods of Django, and constraints.txt has the oldest release.
+  django:
+    name: Newest Django
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: make .venv/.stamp PYTHON=3.13
+      - run: uv pip install 'django~=6.1.0'
+      - run: .venv/bin/pytest -q -m "not nightly" tests/django
+
   # Much of the test suite needs Linux, for example to read /proc or to create network namespaces.
   macos:
     name: macOS nodes and clients

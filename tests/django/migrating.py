@@ -16,6 +16,8 @@ from django.db.backends.sqlite3.base import DatabaseWrapper  # noqa: E402
 from django.db.migrations import Migration  # noqa: E402
 from django.db.migrations.state import ProjectState  # noqa: E402
 
+from raftsql_driver.django.schema.introspection import DatabaseIntrospection  # noqa: E402
+
 
 class Project:
     """The app `shop`, whose migrations run one at a time as they do in `migrate`."""
@@ -64,7 +66,7 @@ def describe(connection: Any) -> dict[str, Any]:
     That is the order of the columns, their lengths and defaults, the names of indexes, and how
     often a check mentions a column.
     """
-    introspection, tables = connection.introspection, {}
+    introspection, tables = DatabaseIntrospection(connection), {}  # Django's fails on a list.
     with connection.cursor() as cursor:
         for table in introspection.table_names(cursor):
             columns = {

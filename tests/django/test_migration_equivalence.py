@@ -23,7 +23,7 @@ from django.db import migrations as ops  # isort: skip
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 DEFAULTS: Final[dict[Any, list[Any]]] = {
-    models.CharField: ["", "7", "it's"],
+    models.CharField: ["", "7", "it's", "S, M, L"],
     models.TextField: ["1.50", "é"],
     models.IntegerField: [-1, 0, 7],
     models.PositiveIntegerField: [-1, 7],
@@ -32,9 +32,11 @@ DEFAULTS: Final[dict[Any, list[Any]]] = {
     models.DecimalField: [Decimal("1.50"), Decimal(2)],
     models.DateField: [date(2020, 1, 2)],
     models.BinaryField: [b"", b"\0a"],
-    models.JSONField: [{"a": 1}, 7],
+    models.JSONField: [{"a": 1}, 7, [1, 2, 3]],
     models.ForeignKey: [1, 2, 9],
 }
+COMPUTED: Final = {models.CharField: lambda: "token", models.IntegerField: lambda: 31337}
+"""Functions as defaults. Their results differ from every constant, and must leave no trace."""
 VALUES: Final = [None, -1, 1, 2, 7, 9, 2.5, "7", "x", b"x"]
 NAMES: Final = "a", "b", "c"
 
@@ -57,6 +59,8 @@ class Generator:
         options |= self.pick([{}, {}, {"db_index": True}, {"db_index": False}, {"unique": True}])
         if default := self.pick(["default", "default", "db_default", ""]):
             options[default] = self.pick(DEFAULTS[kind])
+        if default == "default" and kind in COMPUTED and self.pick([True, False]):
+            options[default] = COMPUTED[kind]
         if kind is models.CharField:
             options["max_length"] = self.pick([5, 10])
         elif kind is models.DecimalField:
@@ -95,6 +99,9 @@ class Generator:
         if self.pick([True, False]):
             return models.UniqueConstraint(fields=[name], name=f"unique_{name}")
         kind = type(self.fields[name])
+        if kind in (models.IntegerField, models.ForeignKey) and self.pick([True, False]):
+            listed = models.Q(**{f"{name}__in": [0, 1, 2, 7]})
+            return models.CheckConstraint(condition=listed, name=f"check_{name}")
         value = self.pick(DEFAULTS[kind])
         if kind is models.PositiveIntegerField:
             value = abs(value)  # Django can't compile a condition that the field's range decides.
@@ -163,6 +170,12 @@ def compare(draw: Any, projects: list[Project]) -> None:
             ours, theirs = (succeeds(insert, each, model._meta.db_table, row) for each in projects)
             assert ours == theirs
         assert contents(projects[0]) == contents(projects[1])
+        definitions = str(
+            projects[0].query(
+                f"SELECT sql FROM sqlite_schema WHERE name = '{model._meta.db_table}'"
+            )
+        )
+        assert not any(str(function()) in definitions for function in COMPUTED.values())
 
 
 @pytest.mark.timeout(3600)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from io import StringIO
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -21,10 +22,12 @@ from tests.support.admin_cluster import AdminCluster
 from django.core.management import call_command  # isort: skip
 from django.db import DatabaseError, IntegrityError, OperationalError, models  # isort: skip
 from django.db import migrations as ops  # isort: skip
+from django.db.backends.sqlite3.introspection import DatabaseIntrospection  # isort: skip
 from django.db.migrations.executor import MigrationExecutor  # isort: skip
 from django.db.models.functions import Now  # isort: skip
 from django.db.transaction import TransactionManagementError  # isort: skip
 from django.test.utils import CaptureQueriesContext  # isort: skip
+from django.utils.timezone import now  # isort: skip
 
 pytestmark = pytest.mark.e2e
 
@@ -91,6 +94,7 @@ def snapshot(project: Project) -> list[str]:
 
 INSTANT = {
     "add a default": ops.AddField("Order", "state", models.TextField(default="100%% 'new' %s")),
+    "add text with commas": ops.AddField("Order", "to", models.TextField(default="Ada, Bo, Cy")),
     "create a model": ops.CreateModel("Coupon", [ID]),
     "rename a parent": ops.RenameModel("Customer", "Client"),
     "rename a target": ops.RenameModel("Tag", "Label"),
@@ -128,6 +132,7 @@ IN_PLACE = {
     "add indexed": ops.AddField("Order", "slug", models.SlugField(default="a")),
     "add unique": ops.AddField("Order", "code", models.UUIDField(null=True, unique=True)),
     "add checked": ops.AddField("Order", "count", models.PositiveIntegerField(default=1)),
+    "add empty list": ops.AddField("Order", "items", models.JSONField(default=list)),
     "add foreign key": ops.AddField("Order", "payer", buyer(default=2)),
 }
 
@@ -148,6 +153,49 @@ def test_old_rows_keep_the_default_with_which_their_column_was_added(shop: Proje
     for field in models.IntegerField(default=2), models.BigIntegerField(db_default=3):
         shop.migrate(ops.AlterField("Order", "state", field))
         assert shop.query("SELECT state FROM shop_order") == [(1,), (1,)]
+
+
+COMPUTED = {
+    "uuid": models.UUIDField(default=uuid4, null=True),
+    "now": models.DateTimeField(default=now, null=True),
+    "auto_now_add": models.DateTimeField(auto_now_add=True, null=True),
+}
+
+
+@pytest.mark.parametrize("name", COMPUTED)
+def test_previous_release_does_not_store_a_computed_default(shop: Project, name: str) -> None:
+    shop.migrate(ops.AddField("Customer", "added", COMPUTED[name]))
+    shop.query("INSERT INTO shop_customer (name) VALUES ('Edsger')")
+    assert shop.query("SELECT name FROM shop_customer WHERE added IS NULL") == [("Edsger",)]
+
+
+def test_retired_unique_field_does_not_break_inserts(shop: Project) -> None:
+    shop.migrate(ops.AddField("Tag", "token", models.UUIDField(default=uuid4, unique=True)))
+    shop.migrate(ops.AlterField("Tag", "token", models.UUIDField(null=True, unique=True)))
+    shop.query("INSERT INTO shop_tag (id) VALUES (1), (2)")
+    assert shop.query("SELECT token FROM shop_tag") == [(None,), (None,)]
+
+
+@pytest.mark.parametrize("default", ["S, M, L", "ends with, "])
+def test_sqlite_backend_can_introspect_a_list_in_a_default(shop: Project, default: str) -> None:
+    shop.migrate(ops.AddField("Order", "sizes", models.TextField(default=default)))
+    with shop.connection.cursor() as cursor:
+        assert DatabaseIntrospection(shop.connection).get_table_description(cursor, "shop_order")
+
+
+def test_list_in_a_check_does_not_break_later_migrations(shop: Project) -> None:
+    listed = models.CheckConstraint(condition=models.Q(cents__in=[4, 5, 6]), name="listed")
+    shop.migrate(
+        ops.AddField("Order", "Code", models.CharField(null=True, db_collation="nocase")),
+        ops.AddConstraint("Order", listed),
+        ops.AlterUniqueTogether("Order", {("buyer", "cents")}),
+    )
+    shop.migrate(ops.AlterUniqueTogether("Order", set()))
+    shop.migrate(ops.AlterField("Order", "buyer", buyer(db_index=False)))
+    assert shop.query("SELECT name FROM pragma_index_list('shop_order')") == []
+    with shop.connection.cursor() as cursor:
+        columns = shop.connection.introspection.get_table_description(cursor, "shop_order")
+    assert {c.name: c.collation for c in columns if c.collation} == {"Code": "nocase"}
 
 
 def test_name_of_renamed_field_can_be_used_again(shop: Project) -> None:

@@ -34,7 +34,9 @@ from raftsql_driver.django.barrier import current_block
 from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
 from raftsql_driver.django.schema.editor import DatabaseSchemaEditor
+from raftsql_driver.django.schema.introspection import DatabaseIntrospection
 from raftsql_driver.django.transactions import ManagedTransactions
+from raftsql_driver.django.validation import DatabaseValidation
 from raftsql_driver.errors import OutcomeUnknown, TooStale
 from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.transactions.remote import SERIALIZABLE
@@ -247,7 +249,9 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     client_class = DatabaseClient
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
+    introspection_class = DatabaseIntrospection
     ops_class = DatabaseOperations
+    validation_class = DatabaseValidation
 
     connection: Connection
     _isolation_level: IsolationLevel | None = None

@@ -3,7 +3,7 @@
 The result equals that of Django's SQLite backend, except that:
 
 - A declared length, which SQLite ignores, is not updated.
-- The default of an added column stays in the schema, because the existing rows are read from it.
+- The constant default of an added column stays in the schema, because existing rows read it.
 - An altered column keeps its position, whereas a rebuild moves it to the end.
 - A unique constraint that is added to an existing table is a unique index.
 - An index keeps its name when its table or column is renamed.
@@ -30,6 +30,7 @@ from django.db.backends.utils import strip_quotes
 from django.db.models import CheckConstraint, Index, UniqueConstraint, Value
 
 from raftsql_driver.django.schema.foreign_keys import Changes
+from raftsql_driver.django.schema.introspection import breaks_sqlite_backend
 from raftsql_driver.django.schema.notices import Notices
 from raftsql_driver.sql.checks import is_volatile
 
@@ -192,8 +193,12 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             if not isinstance(expression, Value):
                 return False
             default = expression.value
+        elif _has_computed_default(field):
+            return False  # Workers that don't know the field would store one result in every row.
         else:
             default = self.effective_default(field)
+            if breaks_sqlite_backend(self.prepare_default(default)):
+                return False  # A backup must remain usable with that backend.
         if isinstance(default, float):
             return math.isfinite(default)  # DEFAULT would take `inf` for a string.
         return default is not None or bool(field.null)
@@ -359,6 +364,13 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             StandardEditor.remove_constraint(self, model, constraint)
         else:
             super().remove_constraint(model, constraint)
+
+
+def _has_computed_default(field: Any) -> bool:
+    """Return whether a field's default can differ between rows, like a UUID or the time."""
+    if field.has_default():
+        return callable(field.default) and field.default not in (list, dict)
+    return bool(getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False))
 
 
 def _reference(field: Any) -> _Reference | None:
