@@ -43,7 +43,7 @@ gc.disable()
 # Hashing a password takes 0.1 s by default, and the tests log in as the same few users repeatedly.
 scram.COST = scram.MIN_COST
 scram.BLOCK = scram.MIN_BLOCK = 1
-scram._keys = cache(scram._keys)
+scram.derive_keys = cache(scram.derive_keys)
 
 # Preallocating a full segment on tmpfs takes longer than most tests. Real nodes use the default.
 journal.SEGMENT_BYTES = 1 << 20

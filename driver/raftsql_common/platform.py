@@ -117,7 +117,9 @@ class SelectPoller:
         readers = [descriptor for descriptor, events in self._events.items() if events & POLLIN]
         writers = [descriptor for descriptor, events in self._events.items() if events & POLLOUT]
         try:
-            readers, writers, _ = select.select(readers, writers, [], milliseconds / 1000)
+            # Windows reports a failed connect as an exceptional condition.
+            readers, writers, failed = select.select(readers, writers, writers, milliseconds / 1000)
+            writers += failed
         except (OSError, ValueError):
             # Another thread has closed a socket. Like poll, let the caller's next I/O report that.
             return list(self._events.items())

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -44,7 +45,7 @@ class Verifier(msgspec.Struct, array_like=True, frozen=True):
 
     def matches(self, password: str) -> bool:
         """Return whether `password` is correct. The check takes about 0.1 seconds."""
-        client_key, _ = _keys(password, self.salt, self.cost, self.block)
+        client_key, _ = derive_keys(password, self.salt, self.cost, self.block)
         return hmac.compare_digest(_hash(client_key), self.stored_key)
 
     def signature(self, message: bytes, proof: bytes) -> bytes | None:
@@ -57,7 +58,7 @@ class Verifier(msgspec.Struct, array_like=True, frozen=True):
 
 def create_verifier(password: str) -> Verifier:
     salt = secrets.token_bytes(16)
-    client_key, server_key = _keys(password, salt, COST, BLOCK)
+    client_key, server_key = derive_keys(password, salt, COST, BLOCK)
     return Verifier(COST, BLOCK, salt, _hash(client_key), server_key)
 
 
@@ -66,10 +67,26 @@ def auth_message(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
     return msgspec.msgpack.encode([user, client_nonce, server_nonce])
 
 
-def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> tuple[bytes, bytes]:
+def derive_keys(password: str, salt: bytes, cost: int, block: int) -> tuple[bytes, bytes]:
+    """Return a password's client key and server key. This takes about 0.1 seconds."""
+    salted = hashlib.scrypt(
+        password.encode()[:MAX_PASSWORD_BYTES],
+        salt=salt, n=1 << cost, r=block, p=1, maxmem=MAX_MEMORY_BYTES, dklen=32,
+    )  # fmt: skip
+    return _mac(salted, b"Client Key"), _mac(salted, b"Server Key")
+
+
+def prove(
+    password: str,
+    salt: bytes,
+    cost: int,
+    block: int,
+    message: bytes,
+    derive: Callable[[str, bytes, int, int], tuple[bytes, bytes]] = derive_keys,
+) -> tuple[bytes, bytes]:
     """Return the proof for a password, and the signature that the node must return.
 
-    The computation takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`, or if
+    `derive` may be a cache of `derive_keys`. Raises ValueError if `cost` is below `MIN_COST`, or if
     `block` is below `MIN_BLOCK`.
     """
     if cost < MIN_COST or block < MIN_BLOCK:
@@ -77,17 +94,9 @@ def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> 
             f"the node requested a scrypt cost that would reveal the password: N=2^{cost},"
             f" r={block} (the minimum is N=2^{MIN_COST}, r={MIN_BLOCK})"
         )
-    client_key, server_key = _keys(password, salt, cost, block)
+    client_key, server_key = derive(password, salt, cost, block)
     proof = _xor(client_key, _mac(_hash(client_key), message))
     return proof, _mac(server_key, message)
-
-
-def _keys(password: str, salt: bytes, cost: int, block: int) -> tuple[bytes, bytes]:
-    salted = hashlib.scrypt(
-        password.encode()[:MAX_PASSWORD_BYTES],
-        salt=salt, n=1 << cost, r=block, p=1, maxmem=MAX_MEMORY_BYTES, dklen=32,
-    )  # fmt: skip
-    return _mac(salted, b"Client Key"), _mac(salted, b"Server Key")
 
 
 def _mac(key: bytes, message: bytes) -> bytes:

@@ -26,7 +26,9 @@ from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.failover.retries import ClusterState
 from raftsql_driver.failover.session import Routes
-from raftsql_driver.network.transport_async import AsyncCluster, AsyncStream
+from raftsql_driver.network.protocol import Credentials
+from raftsql_driver.network.race import Race
+from raftsql_driver.network.transport_async import AsyncCluster, AsyncStream, Attempt
 
 log = logging.getLogger("raftsql.session")
 
@@ -173,7 +175,7 @@ class LoopbackCluster(AsyncCluster):
     def connection(self) -> AsyncConnection:
         return AsyncConnection(self.address, self)
 
-    async def _handshake(self, node: str, seconds: float) -> AsyncStream:
+    async def _open_stream(self, race: Race[Attempt], credentials: Credentials) -> AsyncStream:
         try:
             self._service.authenticator.user_of(self._caller)
             return LoopbackStream(self._service, self._caller, self.address.application_name)

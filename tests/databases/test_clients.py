@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -92,14 +91,14 @@ def test_watch_and_bookmark_belong_to_one_database(cluster: Databases) -> None:
 def test_forwarded_port_reaches_the_database(cluster: Databases, monkeypatch) -> None:
     members = cluster.admin("shop").leader()["members"]
     follower = next(member["address"] for member in members if not member["leader"])
-    connect, closed_port = dial.connect, free_port()
+    resolve, closed_port = dial.numeric_addresses, free_port()
     with CorruptingProxy(int(follower.rpartition(":")[2]), offset=0, times=0) as proxy:
 
-        def connect_only_to_proxy(host: str, port: int, *limits: Any) -> socket.socket:
+        def connect_only_to_proxy(host: str, port: int) -> Any:
             is_proxy = f"{host}:{port}" == proxy.address
-            return connect(host, port if is_proxy else closed_port, *limits)
+            return resolve(host, port if is_proxy else closed_port)
 
-        monkeypatch.setattr(dial, "connect", connect_only_to_proxy)
+        monkeypatch.setattr(dial, "numeric_addresses", connect_only_to_proxy)
         url = cluster.url_of("shop", at=proxy.address)
         with closing(raftsql.connect(url, autocommit=True)) as connection:
             connection.execute(f"CREATE TABLE forwarded AS {WHERE}")

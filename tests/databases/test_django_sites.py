@@ -21,8 +21,11 @@ import pytest
 
 import raftsql
 from raftsql_common import routing
+from raftsql_common.platform import monotonic
 from raftsql_driver.conninfo import parse
 from raftsql_driver.network import transport
+from raftsql_driver.network.protocol import Credentials
+from raftsql_driver.network.race import Race
 from raftsql_proto import admin_pb2, admin_pb2_grpc, database_pb2, database_pb2_grpc
 from raftsql_shell.channels import load_credentials, open_channel
 from tests.databases.tls_cluster import WHERE, Databases, repeating
@@ -75,7 +78,9 @@ def accepted_logins(cluster: Databases, database: str, user: str, token: str) ->
     node, accepted = address.nodes[0], []
     for offered in ("", token):
         try:
-            transport.open_stream(node, address, seconds, offered).close()
+            transport.open_stream(
+                Race([node], monotonic(), seconds), Credentials(address, offered)
+            ).close()
             accepted.append(True)
         except raftsql.AuthenticationFailed:
             accepted.append(False)

@@ -9,6 +9,7 @@ import pytest
 
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, connect
+from raftsql_driver.network import race
 from tests.driver.fake import FakeServer
 from tests.support.ports import free_port
 
@@ -19,7 +20,8 @@ def unused_tcp_port() -> int:
 
 
 @pytest.fixture
-def server() -> Iterator[FakeServer]:
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
+    monkeypatch.setattr(race, "ATTEMPT_DELAY_S", 600.0)  # Tests count the server's connections.
     server = FakeServer(1).start()
     yield server
     server.stop()

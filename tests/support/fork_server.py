@@ -375,7 +375,7 @@ def _remember_keys(slots: mmap) -> None:
 
     Each slot has two keys and a checksum that covers the arguments, so it needs no lock.
     """
-    derive = scram._keys
+    derive = scram.derive_keys
 
     def keys(*arguments: Any) -> tuple[bytes, bytes]:
         name = repr(arguments).encode()
@@ -386,7 +386,7 @@ def _remember_keys(slots: mmap) -> None:
             slots[at : at + KEY_SLOT_BYTES] = slot + sha256(name + slot).digest()
         return slot[:32], slot[32:64]
 
-    scram._keys = keys
+    scram.derive_keys = keys
 
 
 def _exit_early(codes: list[int]) -> None:

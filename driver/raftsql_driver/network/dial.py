@@ -1,36 +1,195 @@
-"""Opens TCP connections, for both blocking and asyncio code.
+"""Runs a `Race` for the blocking transport, with non-blocking sockets in the calling thread.
 
-A host name may resolve to several addresses. The timeout is divided among the addresses, so that an
-unresponsive address can't use up the time for the remaining addresses.
+Only the lookup of a host name needs another thread, because `getaddrinfo` has no timeout. That
+thread ends with the lookup, and uses nothing that the caller has to release.
 """
 
 from __future__ import annotations
 
-import re
+import os
 import socket
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+import threading
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar
 
-from raftsql_common import platform
+from raftsql_common import platform, routing
 from raftsql_common.platform import monotonic
+from raftsql_driver.errors import Unavailable
+from raftsql_driver.network.protocol import Credentials, Handshake
+from raftsql_driver.network.race import Race, Stage, Target
 
-if TYPE_CHECKING:
-    import asyncio
+T = TypeVar("T")
+
+Waits: TypeAlias = Generator[int, None, T]
+"""A computation that yields the poll events for which it waits, or 0 during a lookup."""
+
+POLL_S: Final = 0.02
+"""Interval in seconds at which a thread checks what it can't wait for, such as other streams."""
+
+RECEIVE_BYTES: Final = 64 << 10
+
+
+def connect(
+    race: Race[Attempt], credentials: Credentials, on_wait: Callable[[], None]
+) -> tuple[Handshake, socket.socket]:
+    """Log in at the first node that answers, and return the handshake and its socket.
+
+    `on_wait` is called at least every `POLL_S`, and may raise an exception to abandon the race.
+    Raises Unavailable if no node can be reached.
+    """
+    try:
+        while True:
+            seconds = race.advance(monotonic(), partial(Attempt, race, credentials))
+            for attempt in _wait(list(race.attempts), min(seconds, POLL_S)):
+                if attempt in race.attempts and (opened := attempt.resume()):
+                    del race.attempts[attempt]
+                    return attempt.handshake, opened
+            on_wait()
+    finally:
+        race.close()
+
+
+def _wait(attempts: list[Attempt], seconds: float) -> list[Attempt]:
+    """Wait for at most `seconds`, and return the attempts that may be able to continue."""
+    if new := [attempt for attempt in attempts if not attempt.events and not attempt.lookup]:
+        return new
+    poller = platform.poll()
+    for attempt in attempts:
+        if attempt.events:
+            poller.register(attempt.fileno(), attempt.events)
+    if not attempts[0].events and attempts[0].lookup:
+        attempts[0].lookup.join(seconds)
+        seconds = 0
+    ready = {descriptor for descriptor, _ in poller.poll(seconds * 1000)}
+    return [attempt for attempt in attempts if not attempt.events or attempt.fileno() in ready]
+
+
+class Attempt:
+    """One connection in a race, which proceeds whenever `resume` is called."""
+
+    def __init__(self, race: Race[Attempt], credentials: Credentials, target: Target) -> None:
+        self.handshake = Handshake(target.node, credentials)
+        self.events = 0
+        """The poll events for which the attempt waits, or 0 if it has no socket yet."""
+        self.lookup: threading.Thread | None = None
+        self._race = race
+        self._socket: socket.socket | None = None
+        self._steps = self._run(target.address)
+
+    @property
+    def stage(self) -> Stage:
+        return self.handshake.stage
+
+    def fileno(self) -> int:
+        return -1 if self._socket is None else self._socket.fileno()
+
+    def resume(self) -> socket.socket | None:
+        """Proceed as far as possible without blocking. Return the socket once the login is done."""
+        try:
+            with self.handshake.translating_errors():
+                self.events = next(self._steps, 0)
+        except Unavailable as error:
+            self._race.failed(self, error)
+            return None
+        return self._socket if self.handshake.frames else None
+
+    def close(self) -> None:
+        self._steps.close()
+        if self._socket is not None:
+            self._socket.close()
+
+    def _run(self, address: Any) -> Waits[None]:
+        handshake = self.handshake
+        if address is None:
+            found = numeric_addresses(handshake.host, handshake.port) or (
+                yield from self._look_up()
+            )
+            address = self._race.resolved(self, distinct_addresses(found), monotonic())
+        handshake.stage = Stage.CONNECTION
+        opened = yield from self._connect(*address)
+        if not handshake.is_routed:
+            opened.sendall(routing.request(handshake.database))
+        while not handshake.is_routed:
+            handshake.receive_route((yield from self._read(opened)))
+        if handshake.context is not None:
+            handshake.stage = Stage.TLS
+            opened = self._socket = handshake.context.wrap_socket(
+                opened, server_hostname=handshake.host, do_handshake_on_connect=False
+            )
+            yield from _when_ready(opened, opened.do_handshake)
+        handshake.stage = Stage.LOGIN
+        opened.sendall(handshake.hello())
+        while not handshake.has_answered:
+            handshake.receive((yield from self._read(opened)))
+        self._race.answered(self, monotonic())
+        if not handshake.frames:
+            opened.sendall(handshake.proof())
+        while not handshake.frames:
+            handshake.receive((yield from self._read(opened)))
+
+    def _look_up(self) -> Waits[Any]:
+        host, port, outcomes = self.handshake.host, self.handshake.port, list[Any]()
+
+        def look_up() -> None:
+            try:
+                outcomes.append(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            except Exception as error:
+                outcomes.append(error)
+
+        self.lookup = threading.Thread(target=look_up, name="raftsql lookup", daemon=True)
+        try:
+            self.lookup.start()
+        except RuntimeError:  # The interpreter is shutting down, or has too many threads.
+            look_up()
+        while self.lookup.is_alive():
+            yield 0
+        if isinstance(outcomes[0], Exception):
+            raise outcomes[0]
+        return outcomes[0]
+
+    def _connect(self, family: int, address: Any) -> Waits[socket.socket]:
+        opened = self._socket = socket.socket(family, socket.SOCK_STREAM)
+        opened.setblocking(False)
+        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        try:
+            opened.connect(address)
+        except BlockingIOError:
+            pass
+        else:
+            return opened
+        yield platform.POLLOUT
+        if number := opened.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(number, os.strerror(number))
+        return opened
+
+    def _read(self, opened: socket.socket) -> Waits[bytes]:
+        data = yield from _when_ready(opened, partial(opened.recv, RECEIVE_BYTES))
+        if not data:
+            raise self.handshake.lost(None)
+        return data
+
+
+def _when_ready(opened: socket.socket, call: Callable[[], T]) -> Waits[T]:
+    """Repeat a call until the socket has enough input. A handshake can't fill its output buffer."""
+    while True:
+        try:
+            return call()
+        except would_block(opened):
+            pass
+        yield platform.POLLIN
+
+
+def would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
+    """Return the exception types that a non-blocking socket raises if it isn't ready."""
+    if not hasattr(opened, "pending"):
+        return (BlockingIOError,)
     import ssl
 
-    P = TypeVar("P", bound=asyncio.BaseProtocol)
-
-CONNECT_SECONDS: Final = 5.0
-"""The TCP connect timeout in seconds. Without this timeout, connecting to a host that drops packets
-would take two minutes to fail."""
-
-FAILOVER_SECONDS: Final = 1.25
-"""The timeout for one address if the caller has other nodes to try. TCP resends after a second."""
-
-_NO_ADDRESS: Final = "the host name has no address"
+    return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def _numeric_addresses(host: str, port: int) -> Any:
+def numeric_addresses(host: str, port: int) -> Any:
     """Resolve `host` without a DNS lookup if it is an IP address. Return None for a host name."""
     # Pass bytes, because a str makes Python import the IDNA codec.
     name = host.encode() if host.isascii() else host
@@ -40,101 +199,6 @@ def _numeric_addresses(host: str, port: int) -> Any:
         return None
 
 
-def _share(seconds: float, addresses: int, can_fail_over: bool) -> float:
-    """Return the timeout for the next of several addresses."""
-    share = seconds / addresses
-    return min(share, FAILOVER_SECONDS) if can_fail_over else share
-
-
-def _failure(error: OSError, can_fail_over: bool) -> OSError:
-    """Return the error to raise. A timeout here is shorter than the one that the caller reports."""
-    is_short_timeout = can_fail_over and isinstance(error, TimeoutError)
-    return ConnectionError("the host does not respond") if is_short_timeout else error
-
-
-def connect(
-    host: str, port: int, seconds: float = CONNECT_SECONDS, can_fail_over: bool = False
-) -> socket.socket:
-    """Return a socket that is connected to the first address of `host` that responds."""
-    deadline = monotonic() + min(seconds, CONNECT_SECONDS)
-    resolved = _numeric_addresses(host, port)
-    if resolved is None:
-        resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    addresses = list(dict.fromkeys((family, address) for family, _, _, _, address in resolved))
-    last_error = OSError(_NO_ADDRESS)
-    for remaining, (family, address) in zip(range(len(addresses), 0, -1), addresses, strict=True):
-        sock = socket.socket(family, socket.SOCK_STREAM)
-        try:
-            sock.settimeout(max(0.001, _share(deadline - monotonic(), remaining, can_fail_over)))
-            sock.connect(address)
-        except OSError as error:
-            sock.close()
-            last_error = error
-        except BaseException:
-            sock.close()
-            raise
-        else:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return sock
-    raise _failure(last_error, can_fail_over)
-
-
-async def connect_protocol(
-    protocol_factory: Callable[[], P],
-    host: str,
-    port: int,
-    tls: ssl.SSLContext | None,
-    can_fail_over: bool = False,
-) -> P:
-    """Return an asyncio protocol that is connected to the first address of `host` that responds."""
-    import asyncio  # Imported here so that blocking applications don't load asyncio.
-    import ssl
-
-    tls_options: dict[str, Any] = {}
-    if tls is not None:
-        tls_options = {"ssl": tls, "server_hostname": host}
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + CONNECT_SECONDS
-    resolved = _numeric_addresses(host, port)
-    if resolved is None:
-        async with asyncio.timeout_at(deadline):
-            resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    addresses = list(dict.fromkeys(address for *_, address in resolved))
-    last_error = OSError(_NO_ADDRESS)
-    for remaining, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
-        try:
-            async with asyncio.timeout(_share(deadline - loop.time(), remaining, can_fail_over)):
-                _, protocol = await loop.create_connection(
-                    protocol_factory, *_host_and_port(address), **tls_options
-                )
-            return protocol
-        except ssl.SSLError:
-            raise
-        except OSError as error:
-            last_error = error
-    raise _failure(last_error, can_fail_over)
-
-
-def _host_and_port(address: Any) -> tuple[str, int]:
-    """Return the host and port of a socket address, including the scope of an IPv6 address."""
-    scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""
-    return f"{address[0]}{scope}", address[1]
-
-
-def reason(error: Exception) -> str:
-    """Describe why a connection failed."""
-    if type(error).__module__ == "ssl":
-        words = [getattr(error, "reason", "") or str(error), getattr(error, "verify_message", "")]
-        return "TLS failed: " + ": ".join(filter(None, words))
-    if isinstance(error, socket.gaierror):
-        return error.strerror or "unknown host name"
-    # asyncio may wrap the operating system's errors in its own message, without setting `errno`.
-    number = getattr(error, "errno", None) or _ERRNO.search(str(error))
-    if number:
-        return platform.describe_error(int(number if isinstance(number, int) else number[1]))
-    if isinstance(error, TimeoutError):
-        return f"connection timed out after {CONNECT_SECONDS:g} s"
-    return str(error) or type(error).__name__
-
-
-_ERRNO: Final = re.compile(r"\[Errno (\d+)\]")
+def distinct_addresses(found: Any) -> list[tuple[int, Any]]:
+    """Return the families and socket addresses in a result of `getaddrinfo`."""
+    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))

@@ -18,17 +18,20 @@ while it has requests in flight:
 from __future__ import annotations
 
 import os
+import re
 import secrets
+import socket
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
+from functools import cache
 from itertools import count
 from typing import Any, Final, Protocol
 
 from msgspec import DecodeError
 
-from raftsql_common import routing, scram
+from raftsql_common import platform, routing, scram
 from raftsql_common.frames import (
     MAX_RESPONSE_BYTES,
     PREAMBLE,
@@ -63,7 +66,7 @@ from raftsql_driver.errors import (
     hint,
 )
 from raftsql_driver.failover.retries import next_id
-from raftsql_driver.network import dial
+from raftsql_driver.network.race import Dropped, Stage
 from raftsql_driver.steps import Lost
 
 _NOT_A_NODE: Final = "the server is not a raftsql node: it responded in a different protocol"
@@ -82,12 +85,15 @@ class Login:
         self.nonce = secrets.token_bytes(16)
         self._password = password
         self._signature = b""
+        self._derive = cache(scram.derive_keys)
 
     def prove(self, salt: bytes, cost: int, block: int, nonce: bytes) -> bytes:
-        """Return the proof for a node's challenge. The computation takes about 0.1 seconds."""
+        """Return the proof for a node's challenge. The first one takes about 0.1 seconds."""
         message = scram.auth_message(self.user, self.nonce, nonce)
         try:
-            proof, self._signature = scram.prove(self._password, salt, cost, block, message)
+            proof, self._signature = scram.prove(
+                self._password, salt, cost, block, message, self._derive
+            )
         except ValueError as error:
             raise AuthenticationFailed(f"the login was aborted: {error}") from error
         return proof
@@ -104,48 +110,68 @@ class Login:
             )
 
 
+class Credentials:
+    """What the attempts of one race share, because it is slow to load or to compute."""
+
+    def __init__(self, address: ConnInfo, token: str = "") -> None:
+        """Use `token` if there is one, and otherwise the password. Raises InterfaceError."""
+        self.address = address
+        self.token = token
+        self.context = tls_context(address)
+        self.login = Login(address.user, address.password) if address.user and not token else None
+
+
 class Handshake:
     """The handshake that opens a stream, authenticated by a token or by a password.
 
-    The transport sends `take_output()` and passes the bytes it reads to `receive`, until `frames`
-    is no longer empty. The stream then continues with the same `reader`.
+    The transport sends `hello()`, and passes the bytes it reads to `receive` until `has_answered`
+    is true. If `frames` is still empty, it sends `proof()`, and reads until `frames` is not. The
+    stream then continues with the same `reader`.
 
     For a database other than `main`, the transport first sends `routing.request` without TLS, and
     passes the bytes it reads to `receive_route`, until `is_routed` is true.
     """
 
-    def __init__(self, node: str, address: ConnInfo, token: str) -> None:
-        self.context = tls_context(address)
+    def __init__(self, node: str, credentials: Credentials) -> None:
+        self.node = node
+        host, _, port = node.rpartition(":")
+        self.host, self.port = host.strip("[]"), int(port)
+        self.stage = Stage.LOOKUP
+        """The stage that errors name. The transport advances it."""
+        self.context = credentials.context
         self.reader = MessageReader(MAX_RESPONSE_BYTES)
-        self._output = PREAMBLE
         self.frames: list[Any] = []
         """The `Welcome` frame, and any frames that arrived after it."""
-        self._node = node
-        self._database = database = address.database
-        self.is_routed = database == routing.MAIN
+        self.database = credentials.address.database
+        self.is_routed = self.database == routing.MAIN
         """Whether the connection leads to the process of the selected database."""
         self._route_response = b""
-        self._login: Login | None = None
-        name = address.application_name or _program_name()
-        if address.user and not token:
-            self._login = Login(address.user, address.password)
-            nonce = self._login.nonce
-            self._send(Hello(PROTOCOL, name, user=address.user, nonce=nonce, database=database))
+        self._credentials = credentials
+        self._challenge: Challenge | None = None
+
+    def hello(self) -> bytes:
+        """Return the first bytes to send."""
+        credentials, database = self._credentials, self.database
+        name = credentials.address.application_name or _program_name()
+        if (login := credentials.login) is None:
+            hello = Hello(PROTOCOL, name, credentials.token, database=database)
         else:
-            self._send(Hello(PROTOCOL, name, token, database=database))
+            hello = Hello(PROTOCOL, name, user=login.user, nonce=login.nonce, database=database)
+        return PREAMBLE + encode_message([hello])
 
     @property
-    def may_block(self) -> bool:
-        """Whether `receive` may block for about 0.1 seconds to compute a password proof."""
-        return self._login is not None and not self.frames
+    def has_answered(self) -> bool:
+        """Whether the node has sent `Challenge` or `Welcome`."""
+        return self._challenge is not None or bool(self.frames)
 
-    def _send(self, frame: Hello | Proof) -> None:
-        self._output += encode_message([frame])
-
-    def take_output(self) -> bytes:
-        """Return the bytes to send next, which may be empty."""
-        output, self._output = self._output, b""
-        return output
+    def proof(self) -> bytes:
+        """Return the response to the node's challenge. This may block for about 0.1 seconds."""
+        login, asked = self._credentials.login, self._challenge
+        assert asked is not None, "the node has sent a challenge"
+        assert login is not None, "only a login accepts a challenge"
+        return encode_message(
+            [Proof(login.prove(asked.salt, asked.cost, asked.block, asked.nonce))]
+        )
 
     def receive_route(self, data: bytes) -> None:
         """Process a part of the response to the CONNECT request.
@@ -158,11 +184,11 @@ class Handshake:
             case routing.Route.CONNECTED:
                 self.is_routed = True
             case routing.Route.NO_SUCH_DATABASE:
-                raise OperationalError(routing.unknown_database(self._database))
+                raise OperationalError(routing.unknown_database(self.database))
             case routing.Route.NOT_RUNNING:
-                raise Unavailable(f"{self._node}: database {self._database} is not running there")
+                raise Unavailable(self._problem(f"database {self.database} is not running there"))
             case None if not any(route.response().startswith(response) for route in routing.Route):
-                raise self._unavailable(_NOT_A_NODE)
+                raise Unavailable(self._problem(_NOT_A_NODE))
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the node. Raises a driver error if the node rejects this client."""
@@ -180,14 +206,14 @@ class Handshake:
             while (message := self.reader.next_message()) is not None:
                 yield from decode_server_frames(message)
         except _UNREADABLE as error:
-            raise self._unavailable(_NOT_A_NODE) from error
+            raise Unavailable(self._problem(_NOT_A_NODE)) from error
 
     def _handle(self, frame: Any) -> None:
-        node, login = self._node, self._login
+        node, login = self.node, self._credentials.login
         if type(frame) is Challenge:
-            if login is None:
+            if login is None or self._challenge is not None:
                 raise InterfaceError(f"{node} sent an unexpected password challenge")
-            self._send(Proof(login.prove(frame.salt, frame.cost, frame.block, frame.nonce)))
+            self._challenge = frame
             return
         if type(frame) is not Welcome:
             raise InterfaceError(f"{node} sent an unexpected response to the handshake")
@@ -202,7 +228,7 @@ class Handshake:
         self.frames.append(frame)
 
     def _rejection(self, fatal: Fatal) -> Exception:
-        message = f"{self._node}: {fatal.message}"
+        message = self._problem(fatal.message)
         if fatal.reason == CloseReason.AUTHENTICATION:
             return AuthenticationFailed(message)
         if fatal.reason == CloseReason.PROTOCOL:
@@ -212,33 +238,43 @@ class Handshake:
     def lost(self, error: Exception | None) -> Unavailable:
         """Return the error for a connection that closed during the handshake."""
         if self.reader.buffered:
-            return self._unavailable(_NOT_A_NODE)
+            return Unavailable(self._problem(_NOT_A_NODE))
         details = f"{loss_reason(error)} before the handshake completed"
         if self.context is not None and self.is_routed:
             details += "; does the node require a client certificate?"
-        return self._unavailable(details)
+        return Dropped(self._problem(details))
 
-    def _unavailable(self, details: str) -> Unavailable:
+    def _problem(self, details: str) -> str:
         advice = hint(details, tls=self.context is not None)
-        return Unavailable(f"{self._node}: {details}" + (f" ({advice})" if advice else ""))
+        return f"{self.node}: {self.stage} failed: {details}" + (f" ({advice})" if advice else "")
 
     @contextmanager
-    def translating_errors(self, seconds: float) -> Iterator[None]:
-        """Convert network errors to `Unavailable`. `seconds` is the handshake timeout."""
+    def translating_errors(self) -> Iterator[None]:
+        """Convert network errors to `Unavailable`."""
         try:
             yield
-        except TimeoutError:
-            reason = f"{self._node}: the handshake timed out after {round(seconds, 2):g} s"
-            raise Unavailable(reason) from None
         except (ConnectionResetError, BrokenPipeError) as error:
             raise self.lost(error) from error
-        except OSError as error:
-            raise self._unavailable(dial.reason(error)) from error
+        except (OSError, UnicodeError) as error:  # The IDNA codec rejects some host names.
+            is_dropped = self.stage is Stage.CONNECTION or type(error).__name__ == "SSLEOFError"
+            kind = Dropped if is_dropped else Unavailable
+            raise kind(self._problem(loss_reason(error))) from error
 
 
 def loss_reason(error: Exception | None) -> str:
-    """Describe why a connection was lost. `error` is None if the node closed the connection."""
-    return "the node closed the connection" if error is None else dial.reason(error)
+    """Describe why a connection failed. `error` is None if the node closed the connection."""
+    if error is None:
+        return "the node closed the connection"
+    if type(error).__module__ == "ssl":
+        words = [getattr(error, "reason", "") or str(error), getattr(error, "verify_message", "")]
+        return ": ".join(filter(None, words))
+    if isinstance(error, socket.gaierror):
+        return error.strerror or "unknown host name"
+    # asyncio may wrap the operating system's errors in its own message, without setting `errno`.
+    number = getattr(error, "errno", None) or re.search(r"\[Errno (\d+)\]", str(error))
+    if number:
+        return platform.describe_error(int(number if isinstance(number, int) else number[1]))
+    return str(error) or type(error).__name__
 
 
 # The stream.

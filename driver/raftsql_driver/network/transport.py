@@ -1,6 +1,6 @@
 """The blocking transport, in which the application's threads do all I/O.
 
-The driver starts no threads. A thread sends its request and then polls the socket for the response.
+The driver keeps no threads. A thread sends its request and then polls the socket for the response.
 If several threads are waiting, one thread (the *reader*) receives the responses for all threads
 while the other threads sleep. When the reader's own response arrives, the reader wakes another
 thread to take over.
@@ -17,16 +17,17 @@ imported. Look up their functions at each use, so that a waiting greenlet lets t
 from __future__ import annotations
 
 import atexit
+import math
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
-from raftsql_common import platform, routing
+from raftsql_common import platform
 from raftsql_common.frames import Cancel, CloseWriteSession, Rollback
 from raftsql_common.platform import monotonic
 from raftsql_driver.errors import AuthenticationFailed, Error, InterfaceError, Unavailable
@@ -35,30 +36,29 @@ from raftsql_driver.network.cluster import (
     LINGER_S,
     BaseCluster,
     deposed_reason,
+    outrun,
     stream_lost,
     unreachable_error,
 )
+from raftsql_driver.network.dial import POLL_S, RECEIVE_BYTES
 from raftsql_driver.network.protocol import (
     SILENCE_S,
     BaseStream,
+    Credentials,
     Handshake,
     Liveness,
     Ticket,
     loss_reason,
 )
+from raftsql_driver.network.race import Race
 from raftsql_driver.steps import Lost, Pause, Request, Wait
 
 if TYPE_CHECKING:
     from raftsql_driver.conninfo import ConnInfo
 
-T = TypeVar("T")
-
 WAIT_SLICE_S: Final = 0.5
 """Maximum length of one wait in seconds. A signal that arrives just before a wait doesn't
 interrupt the wait, so the thread must wake up regularly to handle it."""
-
-POLL_S: Final = 0.02
-"""Interval in seconds at which a thread checks the other streams for a new leader."""
 
 ASK_S: Final = 0.5
 """The timeout in seconds for opening a stream only to hear of a new leader. The thread can't
@@ -70,8 +70,6 @@ closed it."""
 
 MAX_UNUSED_CLUSTERS: Final = 8
 """Maximum number of databases without a connection whose streams stay open for later ones."""
-
-RECEIVE_BYTES: Final = 64 << 10
 
 MAX_BATCH: Final = 32
 """Number of queued requests that triggers a send, so that the node can start working on them."""
@@ -120,7 +118,7 @@ class Stream(BaseStream):
         self._decrypted: Any = getattr(opened, "pending", None)
         """With TLS, a function that returns the number of bytes that are decrypted but not yet
         read. Polling the socket doesn't reveal these bytes."""
-        self._would_block = _would_block(opened)
+        self._would_block = dial.would_block(opened)
         self._unsent = bytearray()
         """Bytes that did not fit into the socket's buffer."""
         self._lock = threading.RLock()
@@ -402,67 +400,12 @@ def _reentrant_call_error() -> InterfaceError:
     )
 
 
-def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
-    """Return the exception types that a non-blocking socket raises if it isn't ready."""
-    if not hasattr(opened, "pending"):
-        return (BlockingIOError,)
-    import ssl
-
-    return ssl.SSLWantReadError, ssl.SSLWantWriteError
-
-
 def open_stream(
-    node: str,
-    address: ConnInfo,
-    seconds: float,
-    token: str = "",
-    on_silence: Callable[[], None] = lambda: None,
-    can_fail_over: bool = False,
+    race: Race[dial.Attempt], credentials: Credentials, on_wait: Callable[[], None] = lambda: None
 ) -> Stream:
-    """Connect to a node and log in. Raises Unavailable if the node can't be reached.
-
-    `on_silence` is called every `POLL_S` while a connected node sends nothing. It may raise an
-    exception to abandon the handshake.
-    """
-    deadline = monotonic() + seconds
-    handshake = Handshake(node, address, token)
-    host, _, port = node.rpartition(":")
-    host = host.strip("[]")
-
-    def wait_for(call: Callable[[], T]) -> T:
-        while monotonic() < deadline:
-            opened.settimeout(POLL_S)
-            with suppress(TimeoutError):
-                return call()
-            on_silence()
-        raise TimeoutError
-
-    def read() -> bytes:
-        data = wait_for(partial(opened.recv, RECEIVE_BYTES))
-        if not data:
-            raise handshake.lost(None)
-        return data
-
-    with handshake.translating_errors(seconds), ExitStack() as on_error:
-        opened = dial.connect(host, int(port), max(0.001, seconds), can_fail_over)
-        on_error.enter_context(opened)
-        if not handshake.is_routed:
-            opened.sendall(routing.request(address.database))
-        while not handshake.is_routed:
-            handshake.receive_route(read())
-        if handshake.context is not None:
-            opened = handshake.context.wrap_socket(
-                opened, server_hostname=host, do_handshake_on_connect=False
-            )
-            wait_for(on_error.enter_context(opened).do_handshake)
-        while not handshake.frames:
-            if output := handshake.take_output():
-                opened.settimeout(max(0.001, deadline - monotonic()))
-                opened.sendall(output)
-            handshake.receive(read())
-        opened.setblocking(False)
-        on_error.pop_all()
-    return Stream(node, handshake, opened)
+    """Open a stream to the winner of a race. See `dial.connect`."""
+    handshake, opened = dial.connect(race, credentials, on_wait)
+    return Stream(handshake.node, handshake, opened)
 
 
 class _Opening:
@@ -544,18 +487,15 @@ class Cluster(BaseCluster):
             self.streams.popitem()[1].close_in_child()
 
     def connect(self) -> None:
-        """Connect to the first reachable node. Raises Unavailable with each node's error."""
-        reasons = []
-        for node in list(self.state.routes.nodes):
-            stream = self.open(node, monotonic() + self.address.connect_timeout)
-            if not isinstance(stream, Lost):
-                self.state.routes.home = node
-                return
-            reasons.append(stream.reason)
-        raise unreachable_error(self.address, reasons)
+        """Connect to the first node that answers. Raises Unavailable with each node's problem."""
+        stream = self.open(self.state.routes.nodes[0], math.inf)
+        if not isinstance(stream, Lost):
+            self.state.routes.home = stream.node
+        elif not self.streams:
+            raise unreachable_error(self.address, stream.reason)
 
     def open(self, node: str, deadline: float) -> Stream | Lost:
-        """Return the stream to `node`, opening the stream if necessary.
+        """Return the stream to `node`, or to the winner of the race for it (see `new_race`).
 
         If another thread is already opening the stream, wait for that thread.
         """
@@ -567,12 +507,11 @@ class Cluster(BaseCluster):
             try:
                 opening = self._opening.setdefault(node, mine)
                 if opening is mine:
-                    opening.outcome = self._open(node, deadline)
-                elif opening.thread == mine.thread:
+                    return self._open(node, deadline, mine)
+                if opening.thread == mine.thread:
                     reason = f"a signal handler interrupted the handshake with {node}"
                     return Lost(reason, sent=False)
-                else:
-                    opening.done.wait(min(remaining, WAIT_SLICE_S))
+                opening.done.wait(min(remaining, WAIT_SLICE_S))
                 if opening.outcome is not None:
                     return opening.outcome
             finally:
@@ -581,21 +520,22 @@ class Cluster(BaseCluster):
                     mine.done.set()
         return Lost(f"timed out connecting to {node}", sent=False)
 
-    def _open(self, node: str, deadline: float) -> Stream | Lost | None:
-        seconds = min(deadline - monotonic(), self.handshake_seconds)
+    def _open(self, node: str, deadline: float, opening: _Opening) -> Stream | Lost:
         try:
-            stream = self._handshake(node, seconds)
+            race, stream = self._race_for(node, deadline)
         except Unavailable as error:
+            outcome: Stream | Lost = Lost(str(error), sent=False)
             if monotonic() >= deadline:
-                return None  # Only this caller's deadline has passed. The node may still be up.
+                return outcome  # Only this caller's deadline has passed. The node may still be up.
             self.unreachable(node)
-            return Lost(str(error), sent=False)
-        lost = self.add_stream(stream)
-        if lost is not None:
-            stream.close()
-        return lost or stream
+        else:
+            outcome = self.race_won(node, race, stream)
+            if outcome is not stream:
+                stream.close()
+        opening.outcome = outcome
+        return outcome
 
-    def _handshake(self, node: str, seconds: float) -> Stream:
+    def _race_for(self, node: str, deadline: float) -> tuple[Race[dial.Attempt], Stream]:
         may_lead = not self.has_other_leader(node)
 
         def abandon_if_deposed() -> None:
@@ -604,14 +544,16 @@ class Cluster(BaseCluster):
                 if self.has_other_leader(node):
                     raise Unavailable(deposed_reason(node))
 
-        if token := self.valid_token():
+        while True:
+            credentials = Credentials(self.address, self.valid_token())
+            race = self.new_race(node)
+            race.deadline = deadline = min(deadline, race.deadline)
             try:
-                return open_stream(
-                    node, self.address, seconds, token, abandon_if_deposed, self.can_fail_over
-                )
+                return race, open_stream(race, credentials, abandon_if_deposed)
             except AuthenticationFailed:
+                if not credentials.token:
+                    raise
                 self.token = ""  # A password change revokes tokens, so try the password instead.
-        return open_stream(node, self.address, seconds, "", abandon_if_deposed, self.can_fail_over)
 
     def ask_other_nodes(self, stream: Stream) -> None:
         stream.inquire = partial(self._inquire, stream, iter(self.nodes_to_ask()))
@@ -645,6 +587,8 @@ class Cluster(BaseCluster):
                 opened = self.open(step.node, step.deadline)
                 if isinstance(opened, Lost):
                     return opened
+                if opened.node != step.node:
+                    return outrun(step.node)
                 stream = opened
             step.serial = stream.serial
         if not step.pipelined:

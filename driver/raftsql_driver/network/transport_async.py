@@ -8,8 +8,10 @@ so that a new connection doesn't need a handshake.
 from __future__ import annotations
 
 import asyncio
+import math
+import socket
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,16 +25,19 @@ from raftsql_driver.network.cluster import (
     LINGER_S,
     BaseCluster,
     deposed_reason,
+    outrun,
     stream_lost,
     unreachable_error,
 )
 from raftsql_driver.network.protocol import (
     SILENCE_S,
     BaseStream,
+    Credentials,
     Handshake,
     Ticket,
     loss_reason,
 )
+from raftsql_driver.network.race import ATTEMPT_DELAY_S, Race, Stage, Target
 from raftsql_driver.steps import Lost, Pause, Request, Wait
 
 if TYPE_CHECKING:
@@ -183,33 +188,36 @@ class _Connection(asyncio.Protocol):
         if self.stream is not None:
             self.stream.flush()
 
-    async def route(self, handshake: Handshake, database: str, host: str) -> None:
-        """Select a database, and then start TLS if the handshake requires it."""
-        self._write(routing.request(database))
+    async def greet(self, handshake: Handshake) -> None:
+        """Select the database, start TLS, send `Hello`, and wait for the node's answer."""
+        if not handshake.is_routed:
+            self._write(routing.request(handshake.database))
         while not handshake.is_routed:
             handshake.receive_route(await self._read(handshake))
-        if handshake.context is None:
-            return
-        # Bytes that arrived before TLS must never be treated as part of the encrypted stream.
-        if not self._for_handshake.empty() or self._transport.is_closing():
-            raise handshake.lost(None)
-        encrypted = await asyncio.get_running_loop().start_tls(
-            self._transport, self, handshake.context, server_hostname=host
-        )
-        if encrypted is None:
-            raise handshake.lost(None)
-        self._transport = encrypted
+        if handshake.context is not None:
+            handshake.stage = Stage.TLS
+            # Bytes that arrived before TLS must never be treated as part of the encrypted stream.
+            if not self._for_handshake.empty() or self._transport.is_closing():
+                raise handshake.lost(None)
+            encrypted = await asyncio.get_running_loop().start_tls(
+                self._transport, self, handshake.context, server_hostname=handshake.host
+            )
+            if encrypted is None:
+                raise handshake.lost(None)
+            self._transport = encrypted
+        handshake.stage = Stage.LOGIN
+        self._write(handshake.hello())
+        while not handshake.has_answered:
+            handshake.receive(await self._read(handshake))
 
-    async def run_handshake(self, handshake: Handshake) -> None:
-        """Run the handshake until `Welcome` and all bytes received after it are processed."""
-        self._write(handshake.take_output())
+    async def log_in(self, handshake: Handshake) -> AsyncStream:
+        """Finish the handshake, including all bytes received after `Welcome`."""
+        if not handshake.frames:
+            self._write(await asyncio.to_thread(handshake.proof))
         while not handshake.frames or not self._for_handshake.empty():
-            data = await self._read(handshake)
-            if handshake.may_block:
-                await asyncio.to_thread(handshake.receive, data)
-            else:
-                handshake.receive(data)
-            self._write(handshake.take_output())
+            handshake.receive(await self._read(handshake))
+        self.stream = AsyncStream(handshake.node, handshake.frames, self, handshake.reader)
+        return self.stream
 
     async def _read(self, handshake: Handshake) -> bytes:
         data = await self._for_handshake.get()
@@ -218,7 +226,7 @@ class _Connection(asyncio.Protocol):
         return data
 
     def _write(self, output: bytes) -> None:
-        if output and not self._transport.is_closing():
+        if not self._transport.is_closing():
             self._transport.write(output)
 
     def data_received(self, data: bytes) -> None:
@@ -238,32 +246,70 @@ class _Connection(asyncio.Protocol):
         self._closed.set_result(None)
 
     def close(self) -> None:
-        self._transport.abort()  # A graceful close could wait forever for an unreachable node.
+        if self._transport is not None:
+            self._transport.abort()  # A graceful close could wait forever for an unreachable node.
 
     async def wait_closed(self) -> None:
         await asyncio.shield(self._closed)
 
 
-async def open_stream(
-    node: str, address: ConnInfo, seconds: float, token: str = "", can_fail_over: bool = False
-) -> AsyncStream:
-    """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
-    host, _, port = node.rpartition(":")
-    host = host.strip("[]")
-    handshake = Handshake(node, address, token)
-    tls = handshake.context if handshake.is_routed else None
-    with handshake.translating_errors(seconds), ExitStack() as on_error:
-        async with asyncio.timeout(seconds):
-            connection = await dial.connect_protocol(
-                _Connection, host, int(port), tls, can_fail_over
-            )
-            on_error.callback(connection.close)
-            if not handshake.is_routed:
-                await connection.route(handshake, address.database, host)
-            await connection.run_handshake(handshake)
-        on_error.pop_all()
-    connection.stream = AsyncStream(node, handshake.frames, connection, handshake.reader)
-    return connection.stream
+class Attempt:
+    """One connection in a race, with a task that runs until its node has answered."""
+
+    def __init__(self, race: Race[Attempt], credentials: Credentials, target: Target) -> None:
+        self.handshake = Handshake(target.node, credentials)
+        self.connection = _Connection()
+        self.task = asyncio.create_task(self._greet(race, target.address))
+
+    @property
+    def stage(self) -> Stage:
+        return self.handshake.stage
+
+    def close(self) -> None:
+        if not self.task.cancel() and not self.task.cancelled():
+            self.task.exception()  # A loser's error doesn't matter.
+        self.connection.close()
+
+    async def _greet(self, race: Race[Attempt], address: Any) -> None:
+        handshake, loop = self.handshake, asyncio.get_running_loop()
+        with handshake.translating_errors():
+            if address is None:
+                found = dial.numeric_addresses(handshake.host, handshake.port)
+                found = found or await loop.getaddrinfo(
+                    handshake.host, handshake.port, type=socket.SOCK_STREAM
+                )
+                address = race.resolved(self, dial.distinct_addresses(found), monotonic())
+            handshake.stage = Stage.CONNECTION
+            host, port, *ipv6 = address[1]
+            scope = f"%{ipv6[1]}" if ipv6 and ipv6[1] else ""
+            await loop.create_connection(lambda: self.connection, host + scope, port)
+            await self.connection.greet(handshake)
+
+
+async def open_stream(race: Race[Attempt], credentials: Credentials) -> AsyncStream:
+    """Log in at the first node that answers. Raises Unavailable if no node can be reached."""
+    with closing(race):
+        while True:
+            seconds = race.advance(monotonic(), partial(Attempt, race, credentials))
+            # A lookup's end can bring the next attempt forward, so don't wait for too long.
+            seconds = min(seconds, ATTEMPT_DELAY_S)
+            tasks = [attempt.task for attempt in race.attempts]
+            await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            attempt = next((each for each in race.attempts if each.task.done()), None)
+            if attempt is None:
+                continue
+            try:
+                attempt.task.result()
+                race.answered(attempt, monotonic())
+                async with asyncio.timeout(race.deadline - monotonic()):
+                    stream = await attempt.connection.log_in(attempt.handshake)
+            except TimeoutError:
+                raise race.error(race.deadline) from None
+            except Unavailable as error:
+                race.failed(attempt, error)
+            else:
+                del race.attempts[attempt]
+                return stream
 
 
 class AsyncCluster(BaseCluster):
@@ -280,6 +326,8 @@ class AsyncCluster(BaseCluster):
         """The deadline, stream and request ID of each response that a task is waiting for."""
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
+        self._races: dict[str, Race[Attempt]] = {}
+        """The races of the tasks in `_opening`."""
         self._leader_handshakes: dict[str, asyncio.Timeout] = {}
         """The scopes that abandon the handshakes with possible leaders, by address."""
         self._closer: asyncio.TimerHandle | None = None
@@ -324,17 +372,18 @@ class AsyncCluster(BaseCluster):
         self._polled_at = self.loop.time()
 
     async def connect(self) -> None:
-        reasons = []
-        for node in list(self.state.routes.nodes):
-            stream = await self.open(node)
-            if not isinstance(stream, Lost):
-                self.state.routes.home = node
-                return
-            reasons.append(stream.reason)
-        raise unreachable_error(self.address, reasons)
+        """Connect to the first node that answers. Raises Unavailable with each node's problem."""
+        stream = await self.open(self.state.routes.nodes[0])
+        if not isinstance(stream, Lost):
+            self.state.routes.home = stream.node
+        elif not self.streams:
+            raise unreachable_error(self.address, stream.reason)
 
     async def open(self, node: str) -> AsyncStream | Lost:
-        """Return the stream to a node. Concurrent callers share one handshake."""
+        """Return the stream to `node`, or to the winner of the race for it (see `new_race`).
+
+        Concurrent callers share one race.
+        """
         stream = self.streams.get(node)
         if stream is not None:
             return stream
@@ -355,34 +404,44 @@ class AsyncCluster(BaseCluster):
 
     async def _open(self, node: str) -> AsyncStream | Lost:
         try:
-            stream = await self._handshake_unless_deposed(node)
+            race, stream = await self._race_unless_deposed(node)
         except Unavailable as error:
             self.unreachable(node)
             return Lost(str(error), sent=False)
-        lost = self.add_stream(stream)
-        if lost is not None:
+        outcome: AsyncStream | Lost = self.race_won(node, race, stream)
+        if outcome is not stream:
             await stream.close()
         self._drop_deposed()
-        return lost or stream
+        return outcome
 
-    async def _handshake_unless_deposed(self, node: str) -> AsyncStream:
+    async def _race_unless_deposed(self, node: str) -> tuple[Race[Attempt], AsyncStream]:
         try:
             async with asyncio.timeout(None) as scope:
                 if not self.has_other_leader(node):
                     self._leader_handshakes[node] = scope
-                return await self._handshake(node, self.handshake_seconds)
+                return await self._race_for(node)
         except TimeoutError:
             raise Unavailable(deposed_reason(node)) from None
         finally:
             self._leader_handshakes.pop(node, None)
 
-    async def _handshake(self, node: str, seconds: float) -> AsyncStream:
-        if token := self.valid_token():
+    async def _race_for(self, node: str) -> tuple[Race[Attempt], AsyncStream]:
+        deadline = math.inf
+        while True:
+            credentials = Credentials(self.address, self.valid_token())
+            race = self._races[node] = self.new_race(node)
+            race.deadline = deadline = min(deadline, race.deadline)
             try:
-                return await open_stream(node, self.address, seconds, token, self.can_fail_over)
+                return race, await self._open_stream(race, credentials)
             except AuthenticationFailed:
+                if not credentials.token:
+                    raise
                 self.token = ""  # A password change revokes tokens, so try the password instead.
-        return await open_stream(node, self.address, seconds, "", self.can_fail_over)
+            finally:
+                self._races.pop(node, None)
+
+    async def _open_stream(self, race: Race[Attempt], credentials: Credentials) -> AsyncStream:
+        return await open_stream(race, credentials)
 
     def ask_other_nodes(self, stream: AsyncStream) -> None:
         self._drop_deposed()
@@ -432,9 +491,13 @@ class AsyncCluster(BaseCluster):
                 async with asyncio.timeout(step.deadline - monotonic()):
                     opened = await self.open(step.node)
             except TimeoutError:
-                return Lost(f"timed out connecting to {step.node}", sent=False)
+                race = self._races.get(step.node)
+                reason = race.error(monotonic()) if race else f"timed out connecting to {step.node}"
+                return Lost(str(reason), sent=False)
             if isinstance(opened, Lost):
                 return opened
+            if opened.node != step.node:
+                return outrun(step.node)
         future = self.begin(step)
         if future is None:
             return stream_lost(step.node)

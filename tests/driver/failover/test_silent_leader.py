@@ -121,7 +121,7 @@ async def connect_to(
     request: pytest.FixtureRequest, three: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Connect]:
     monkeypatch.setattr(protocol, "UNRESPONSIVE_S", math.inf)
-    monkeypatch.setattr(cluster, "HANDSHAKE_S", 600.0)
+    monkeypatch.setattr(cluster, "PATIENCE_S", 600.0)
     monkeypatch.setattr(transport, "ASK_S", 600.0)
     for module in (transport, transport_async):
         monkeypatch.setattr(module, "SILENCE_S", 0.01)

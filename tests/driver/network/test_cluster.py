@@ -165,7 +165,7 @@ async def test_discovers_members_from_welcome(three: FakeServer) -> None:
 
 
 def test_unreachable_default_address_suggests_raftsql_up() -> None:
-    error = ["127.0.0.1:4001: Connection refused"]
+    error = "127.0.0.1:4001: Connection refused"
     assert str(unreachable_error(ConnInfo(), error)).endswith(
         "refused; run `raftsql up` to start a local cluster, or set RAFTSQL_URL"
     )
@@ -173,7 +173,7 @@ def test_unreachable_default_address_suggests_raftsql_up() -> None:
         (parse("raftsql://db:1/"), "db:1: Connection refused"),
         (ConnInfo(), "127.0.0.1:4001: Tls handshake failed"),
     ]:
-        assert str(unreachable_error(address, [reason])) == f"cannot connect to any node: {reason}"
+        assert str(unreachable_error(address, reason)) == f"cannot connect to any node: {reason}"
 
 
 async def test_pause_ends_only_when_leader_is_announced(server: FakeServer) -> None:

@@ -13,7 +13,7 @@ import pytest
 import raftsql
 from raftsql_common.routing import Route
 from raftsql_driver.conninfo import parse
-from raftsql_driver.network.protocol import Handshake
+from raftsql_driver.network.protocol import Credentials, Handshake
 from raftsql_shell.admin import AdminClient, UnknownDatabase, Unreachable
 
 
@@ -40,7 +40,7 @@ def connect_async(url: str) -> None:
 
 
 def test_response_may_arrive_in_parts() -> None:
-    handshake = Handshake("a:1", parse("a:1/shop"), "")
+    handshake = Handshake("a:1", Credentials(parse("a:1/shop")))
     for byte in Route.CONNECTED.response():
         assert not handshake.is_routed
         handshake.receive_route(bytes([byte]))
@@ -49,7 +49,9 @@ def test_response_may_arrive_in_parts() -> None:
 
 def test_rejects_plaintext_after_the_response() -> None:
     with pytest.raises(raftsql.Unavailable):
-        Handshake("a:1", parse("a:1/shop"), "").receive_route(Route.CONNECTED.response() + b"x")
+        Handshake("a:1", Credentials(parse("a:1/shop"))).receive_route(
+            Route.CONNECTED.response() + b"x"
+        )
 
 
 @pytest.mark.parametrize("connect", [raftsql.connect, connect_async])

@@ -28,9 +28,9 @@ from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import cluster as raftsql_driver_cluster
-from raftsql_driver.network import transport
-from raftsql_driver.network.protocol import Handshake
-from raftsql_driver.network.transport import ThreadTicket, open_stream
+from raftsql_driver.network import race, transport
+from raftsql_driver.network.protocol import Credentials, Handshake
+from raftsql_driver.network.transport import ThreadTicket
 from raftsql_driver.steps import Lost, Pause
 from tests.driver.fake import FakeServer
 
@@ -293,13 +293,6 @@ def test_interrupt_during_stream_close_keeps_node_usable(server: FakeServer) -> 
     connection.close()
 
 
-def test_connect_times_out_on_unresponsive_address() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
-        address = parse(f"127.0.0.1:{unresponsive.getsockname()[1]}")
-        with pytest.raises(Unavailable, match=r"after 0\.3 s"):
-            open_stream(address.nodes[0], address, 0.3)
-
-
 def test_reports_unrelated_grpc_server(unused_tcp_port: int) -> None:
     import grpc
 
@@ -307,7 +300,7 @@ def test_reports_unrelated_grpc_server(unused_tcp_port: int) -> None:
     other.add_insecure_port(f"127.0.0.1:{unused_tcp_port}")
     other.start()
     with pytest.raises(Unavailable, match="not a raftsql node"):
-        open_stream(f"127.0.0.1:{unused_tcp_port}", parse(""), 10.0)
+        connect(f"127.0.0.1:{unused_tcp_port}")
     other.stop(0)
 
 
@@ -514,7 +507,8 @@ def test_works_in_multiprocessing_child(server: FakeServer, tmp_path: Any) -> No
 def test_threads_wait_concurrently_for_unresponsive_node(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raftsql_driver_cluster, "HANDSHAKE_S", 0.5)
+    monkeypatch.setattr(raftsql_driver_cluster, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(race, "ATTEMPT_DELAY_S", 600.0)
     with socket.create_server(("127.0.0.1", 0)) as unresponsive, connect(server.url) as connection:
         node = f"127.0.0.1:{unresponsive.getsockname()[1]}"
         cluster = connection._cluster
@@ -537,7 +531,7 @@ def test_threads_wait_concurrently_for_unresponsive_node(
 def test_drain_detects_the_end_of_a_stream_after_a_notice() -> None:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    handshake = Handshake("a:1", parse("a:1"), "")
+    handshake = Handshake("a:1", Credentials(parse("a:1")))
     handshake.receive(encode_message([Welcome(PROTOCOL, 1, "c1", "", {}, "0.0")]))
     stream = transport.Stream("a:1", handshake, ours)
     with theirs:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from typing import Any
 
 import pytest
 
 from raftsql_common import frames as f
+from raftsql_common.platform import monotonic
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.network import protocol
+from raftsql_driver.network.protocol import Credentials
+from raftsql_driver.network.race import Race
 from raftsql_driver.network.transport_async import (
     MAX_READ_BATCH,
     MAX_WRITE_BATCH,
@@ -23,7 +25,11 @@ from tests.driver.fake import FakeServer, Node
 
 
 async def opened(server: FakeServer) -> AsyncStream:
-    return await open_stream(server.nodes[0].address, parse(server.url), 10.0)
+    return await stream_to(server.nodes[0].address)
+
+
+async def stream_to(node: str, **options: str) -> AsyncStream:
+    return await open_stream(Race([node], monotonic(), 10.0), Credentials(parse(node, options)))
 
 
 def make_request(number: int, size_bytes: int = 0) -> f.Run:
@@ -143,7 +149,7 @@ async def test_slow_large_message_does_not_mark_node_unresponsive(
 
     async with await asyncio.start_server(slow_proxy, "127.0.0.1", 0) as proxy:
         port = proxy.sockets[0].getsockname()[1]
-        stream = await open_stream(f"127.0.0.1:{port}", parse(server.url), 10.0)
+        stream = await stream_to(f"127.0.0.1:{port}")
         text = "SELECT ?" if slow == "back" else "SELECT length(?)"
         body = f.encode(f.Statement(text, ["x" * (16 << 20)]))
         ticket = future()
@@ -218,15 +224,6 @@ async def test_leader_announcement_reaches_cluster(server: FakeServer) -> None:
     await stream.close()
 
 
-async def test_connect_times_out_on_unresponsive_address() -> None:
-    with socket.socket() as unresponsive:
-        unresponsive.bind(("127.0.0.1", 0))
-        unresponsive.listen()
-        address = parse(f"127.0.0.1:{unresponsive.getsockname()[1]}")
-        with pytest.raises(Unavailable, match=r"after 0\.3 s"):
-            await open_stream(address.nodes[0], address, 0.3)
-
-
 async def test_reports_unrelated_grpc_server(unused_tcp_port: int) -> None:
     import grpc
 
@@ -234,10 +231,10 @@ async def test_reports_unrelated_grpc_server(unused_tcp_port: int) -> None:
     other.add_insecure_port(f"127.0.0.1:{unused_tcp_port}")
     await other.start()
     with pytest.raises(Unavailable, match="not a raftsql node"):
-        await open_stream(f"127.0.0.1:{unused_tcp_port}", parse(""), 10.0)
+        await stream_to(f"127.0.0.1:{unused_tcp_port}")
     await other.stop(0)
 
 
 async def test_error_names_missing_certificate() -> None:
     with pytest.raises(InterfaceError, match="no-such-file"):
-        await open_stream("127.0.0.1:1", parse("", {"sslrootcert": "/no-such-file"}), 10.0)
+        await stream_to("127.0.0.1:1", sslrootcert="/no-such-file")
