@@ -13,6 +13,7 @@ Importing this module loads grpcio. The shell imports the module only when it ne
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -28,17 +29,14 @@ from blake3 import blake3
 from google.protobuf.message_factory import GetMessageClass
 
 from raftsql_common import routing
+from raftsql_driver.errors import OperationalError, Unavailable
 from raftsql_driver.network.protocol import Login
+from raftsql_driver.network.race import NoAnswer
 from raftsql_proto import admin_pb2, databases_pb2, responses, users_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_proto.databases_pb2_grpc import CatalogStub
 from raftsql_proto.users_pb2_grpc import UsersStub
-from raftsql_shell.channels import (
-    explain_unavailable,
-    is_unknown_database,
-    load_credentials,
-    open_channel,
-)
+from raftsql_shell.channels import connect, explain_unavailable, load_credentials
 from raftsql_shell.members import Member, Roster, no_such_node
 from raftsql_shell.messages import to_dict
 from raftsql_shell.output import CommandError
@@ -49,6 +47,8 @@ if TYPE_CHECKING:
 
 CALL_SECONDS: Final = 15.0
 LOGIN_SECONDS: Final = 10.0
+REJECTION_SECONDS: Final = 5.0
+"""Time for which a rejected password is not sent again, so that a command counts as one attempt."""
 STATUS_SECONDS: Final = 2.0
 ELECTION_SECONDS: Final = 10.0
 """Maximum time to wait for a leader before a call is sent. A node waits equally long."""
@@ -121,6 +121,8 @@ class AdminClient:
         """A lock that is held during a login, so that concurrent calls share one token."""
         self._token = ""
         self._token_expires_at = 0.0
+        self._rejection: tuple[grpc.RpcError, float] | None = None
+        """The error of the latest rejected login, and the time until which it is repeated."""
 
     @property
     def database(self) -> str:
@@ -172,13 +174,17 @@ class AdminClient:
         """
         status = NodeStatus(member or node)
         try:
-            with self._method(node, "Status", self._token_from(node)) as get_status:
+            with self._connection([node], patience=timeout) as (_, channel):
+                get_status = self._bind(channel, "Status")
                 started = time.perf_counter()
                 response = get_status(admin_pb2.StatusRequest(member=member), timeout=timeout)
                 status.latency_s = time.perf_counter() - started
             status.state = to_dict(response)
         except UnknownDatabase as error:
             status.problem = str(error)
+        except Unreachable as error:
+            status.problem = f"no response from {status.address}"
+            status.timed_out = isinstance(error.__cause__, NoAnswer)
         except grpc.RpcError as error:
             unresponsive = error.code() in _NO_RESPONSE
             status.problem = (
@@ -362,8 +368,8 @@ class AdminClient:
     ) -> Any:
         """Call a unary RPC with `fields` as the request, and return the response as a dict.
 
-        `at` is the address of the node to call. If `at` is empty, the URL's nodes are tried in
-        turn. Raises Unreachable if no node responds, and CommandError if a node rejects the call.
+        `at` is the address of the node to call, by default the URL's first node that answers.
+        Raises Unreachable if no node responds, and CommandError if a node rejects the call.
 
         Membership changes and Catalog calls go to `main`, and other calls to the URL's database.
         """
@@ -393,15 +399,21 @@ class AdminClient:
     def _call_any(
         self, method: str, nodes: list[str], seconds: float, fields: dict[str, Any]
     ) -> tuple[str, Any]:
-        """Call the nodes in turn until a node responds, and return that node's address and
-        response."""
+        """Call the first node that answers, and return its address and its response.
+
+        If the node doesn't respond to the call, choose again among the other nodes.
+        """
         request = GetMessageClass(_METHODS[method].input_type)(**fields)
-        unresponsive, reason = [], ""
-        for node in nodes:
+        unresponsive, reason = list[str](), ""
+        while others := [node for node in nodes if node not in unresponsive]:
             try:
-                with self._method(node, method, self._token_from(node)) as invoke:
-                    response = invoke(request, timeout=seconds)
+                with self._connection(others) as (node, channel):
+                    response = self._bind(channel, method)(request, timeout=seconds)
                 return node, to_dict(response)
+            except Unreachable:
+                if not unresponsive:
+                    raise
+                break
             except grpc.RpcError as error:
                 if error.code() is grpc.StatusCode.UNAUTHENTICATED:
                     raise Unauthenticated(_details(error)) from error
@@ -420,7 +432,7 @@ class AdminClient:
         """
         source = self._route_to(member) if member else self._entry_node()
         try:
-            with self._method(source, "Backup", self._token_from(source)) as backup:
+            with self._method(source, "Backup") as backup:
                 yield from backup(admin_pb2.BackupRequest(stale=bool(member), member=member))
         except grpc.RpcError as error:
             if error.code() not in _NO_RESPONSE:
@@ -438,7 +450,7 @@ class AdminClient:
         """
         node, upload = self._entry_node(), _Upload(chunks)
         try:
-            with self._method(node, "Restore", self._token_from(node)) as restore:
+            with self._method(node, "Restore") as restore:
                 yield from restore(upload.requests())
         except KeyboardInterrupt:
             if upload.is_complete:
@@ -483,42 +495,55 @@ class AdminClient:
         return load_credentials(self._address)
 
     @contextmanager
-    def _method(self, node: str, name: str, token: str = "") -> Iterator[Any]:
+    def _method(self, node: str, name: str) -> Iterator[Any]:
         """Yield a callable for the gRPC method `name` on `node`.
 
         Leaving the `with` block cancels an unfinished call.
         """
+        with self._connection([node]) as (_, channel):
+            yield self._bind(channel, name)
+
+    def _bind(self, channel: grpc.Channel, name: str) -> Any:
+        """Return a callable for the gRPC method `name` on a channel, logging in if necessary."""
         stub = _STUBS[_METHODS[name].containing_service.name]
-        with self._channel(node) as channel:
-            yield partial(getattr(stub(channel), name), metadata=self._metadata(token))
+        token = self._token_from(channel)
+        return partial(getattr(stub(channel), name), metadata=self._metadata(token))
 
     def _metadata(self, token: str = "") -> list[tuple[str, str]]:
         authorization = [("authorization", f"Bearer {token}")] if token else []
         return [(routing.METADATA_KEY, self.database), *authorization]
 
     @contextmanager
-    def _channel(self, node: str) -> Iterator[grpc.Channel]:
-        timeout = self._address.connect_timeout
-        with open_channel(node, self._credentials, timeout, self.database) as channel:
-            try:
-                yield channel
-            except grpc.RpcError as error:
-                if error.code() in _NO_RESPONSE and is_unknown_database(_details(error)):
-                    raise UnknownDatabase(routing.unknown_database(self.database)) from error
-                raise
+    def _connection(
+        self, nodes: list[str], patience: float = math.inf
+    ) -> Iterator[tuple[str, grpc.Channel]]:
+        """Yield the first node that answers, and a channel to it. Raises Unreachable."""
+        credentials = self._credentials
+        try:
+            node, channel = connect(self._address, nodes, credentials, patience)
+        except Unavailable as error:
+            raise Unreachable(f"no response from {error}") from error
+        except OperationalError as error:
+            raise UnknownDatabase(str(error)) from error
+        with channel:
+            yield node, channel
 
     def _explain(self, error: grpc.RpcError) -> str:
         return explain_unavailable(_details(error), tls=self._address.tls)
 
-    def _token_from(self, node: str) -> str:
+    def _token_from(self, channel: grpc.Channel) -> str:
         """Return the user's token, logging in if necessary, or "" if the URL has no user."""
         if not self._address.user:
             return ""
         with self._lock:
+            if self._rejection is not None and time.monotonic() < self._rejection[1]:
+                raise self._rejection[0]
             if time.monotonic() >= self._token_expires_at:
                 try:
-                    response = self.log_in(node)
+                    response = self._log_in(channel)
                 except grpc.RpcError as error:
+                    if error.code() is grpc.StatusCode.UNAUTHENTICATED:
+                        self._rejection = error, time.monotonic() + REJECTION_SECONDS
                     if error.code() in _LOGIN_REJECTED:
                         raise
                     # The cluster has no users yet, or the node is down. The call reports any error.
@@ -532,19 +557,22 @@ class AdminClient:
 
         Raises grpc.RpcError if the login fails.
         """
+        with self._connection([node]) as (_, channel):
+            return self._log_in(channel)
+
+    def _log_in(self, channel: grpc.Channel) -> Any:
         login = Login(self._address.user, self._address.password)
         metadata = self._metadata()
         # A node accepts only its own challenges, so both calls must use one connection.
-        with self._channel(node) as channel:
-            users = UsersStub(channel)
-            challenge = users.Challenge(
-                users_pb2.ChallengeRequest(user=login.user), LOGIN_SECONDS, metadata
-            )
-            proof = login.prove(challenge.salt, challenge.cost, challenge.block, challenge.nonce)
-            request = users_pb2.LoginRequest(
-                user=login.user, nonce=challenge.nonce, client_nonce=login.nonce, proof=proof
-            )
-            response = users.Login(request, LOGIN_SECONDS, metadata)
+        users = UsersStub(channel)
+        challenge = users.Challenge(
+            users_pb2.ChallengeRequest(user=login.user), LOGIN_SECONDS, metadata
+        )
+        proof = login.prove(challenge.salt, challenge.cost, challenge.block, challenge.nonce)
+        request = users_pb2.LoginRequest(
+            user=login.user, nonce=challenge.nonce, client_nonce=login.nonce, proof=proof
+        )
+        response = users.Login(request, LOGIN_SECONDS, metadata)
         login.check(response.signature)
         return response
 

@@ -18,10 +18,10 @@ import pytest
 import raftsql
 from raftsql.backup.restore import MAX_PART_BYTES
 from raftsql.cli.main import main
-from raftsql_driver.conninfo import parse
+from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_shell import admin
 from raftsql_shell.admin import AdminClient, Unreachable
-from raftsql_shell.channels import open_channel
+from raftsql_shell.channels import connect
 from raftsql_shell.output import CommandError
 from tests.support.nodes import NO_ELECTIONS, STABLE_LEADER, Cluster, Nodes
 from tests.support.secure_cluster import Secured
@@ -41,10 +41,12 @@ def forward_port(monkeypatch: pytest.MonkeyPatch, node: str, others: str = UNRES
     The address FORWARDED connects to `node`, and every other address connects to `others`.
     """
 
-    def open_routed(address: str, *options: Any) -> Any:
-        return open_channel(node if address == FORWARDED else others, *options)
+    def connect_routed(address: ConnInfo, nodes: list[str], *options: Any) -> Any:
+        names = {node if name == FORWARDED else others: name for name in nodes}
+        reached, channel = connect(address, list(names), *options)
+        return names[reached], channel
 
-    monkeypatch.setattr(admin, "open_channel", open_routed)
+    monkeypatch.setattr(admin, "connect", connect_routed)
 
 
 def query(url: str, sql: str) -> list[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grpc
 import pytest
 
 from raftsql_driver.conninfo import parse
@@ -75,13 +76,13 @@ def test_call_fails_over_to_next_node(cluster: ShellServer, admin: AdminClient) 
 def test_unrepeatable_call_without_a_response_is_not_repeated(
     admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    called, get_method = [], admin._method
+    called, bind = [], admin._bind
 
-    def lose_change(node: str, name: str, token: str) -> object:
+    def lose_change(channel: grpc.Channel, name: str) -> object:
         called.append(name)
-        return get_method("127.0.0.1:1" if name == method else node, name, token)
+        return bind(grpc.insecure_channel("127.0.0.1:1") if name == method else channel, name)
 
-    monkeypatch.setattr(admin, "_method", lose_change)
+    monkeypatch.setattr(admin, "_bind", lose_change)
     with pytest.raises(CommandError, match="may or may not"):
         admin.call(method)
     assert called.count(method) == 1

@@ -58,9 +58,9 @@ def _wait(attempts: list[Attempt], seconds: float) -> list[Attempt]:
     for attempt in attempts:
         if attempt.events:
             poller.register(attempt.fileno(), attempt.events)
-    if not attempts[0].events and attempts[0].lookup:
+    if attempts[0].lookup and not any(attempt.events for attempt in attempts):
         attempts[0].lookup.join(seconds)
-        seconds = 0
+        return attempts
     ready = {descriptor for descriptor, _ in poller.poll(seconds * 1000)}
     return [attempt for attempt in attempts if not attempt.events or attempt.fileno() in ready]
 
@@ -129,19 +129,8 @@ class Attempt:
             handshake.receive((yield from self._read(opened)))
 
     def _look_up(self) -> Waits[Any]:
-        host, port, outcomes = self.handshake.host, self.handshake.port, list[Any]()
-
-        def look_up() -> None:
-            try:
-                outcomes.append(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-            except Exception as error:
-                outcomes.append(error)
-
-        self.lookup = threading.Thread(target=look_up, name="raftsql lookup", daemon=True)
-        try:
-            self.lookup.start()
-        except RuntimeError:  # The interpreter is shutting down, or has too many threads.
-            look_up()
+        outcomes: list[Any] = []
+        self.lookup = start_lookup(self.handshake.host, self.handshake.port, outcomes.append)
         while self.lookup.is_alive():
             yield 0
         if isinstance(outcomes[0], Exception):
@@ -189,6 +178,23 @@ def would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
     return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
+def start_lookup(host: str, port: int, report: Callable[[Any], None]) -> threading.Thread:
+    """Start a thread that passes the result or the exception of `getaddrinfo` to `report`."""
+
+    def look_up() -> None:
+        try:
+            report(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except Exception as error:
+            report(error)
+
+    thread = threading.Thread(target=look_up, name="raftsql lookup", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # The interpreter is shutting down, or has too many threads.
+        look_up()
+    return thread
+
+
 def numeric_addresses(host: str, port: int) -> Any:
     """Resolve `host` without a DNS lookup if it is an IP address. Return None for a host name."""
     # Pass bytes, because a str makes Python import the IDNA codec.
@@ -202,3 +208,9 @@ def numeric_addresses(host: str, port: int) -> Any:
 def distinct_addresses(found: Any) -> list[tuple[int, Any]]:
     """Return the families and socket addresses in a result of `getaddrinfo`."""
     return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+
+
+def host_and_port(address: Any) -> tuple[str, int]:
+    """Return the host and port of a socket address, including the scope of an IPv6 address."""
+    scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""
+    return f"{address[0]}{scope}", address[1]

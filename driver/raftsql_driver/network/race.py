@@ -47,6 +47,10 @@ class Dropped(Unavailable):
     """A connection was refused or closed without an explanation from a node."""
 
 
+class NoAnswer(Unavailable):
+    """A race has ended while an attempt was still waiting, so a node may only be busy."""
+
+
 class Target(NamedTuple):
     """What an attempt connects to."""
 
@@ -178,7 +182,8 @@ class Race(Generic[A]):
             problem = f"{node}: {attempt.stage} timed out after {seconds:g} s"
             _note(failures, node, attempt.stage, problem)
         problems = [failures[node][1] for node in self._nodes if node in failures]
-        return Unavailable("; ".join(problems) or f"{self._nodes[0]}: no time left to connect")
+        kind = NoAnswer if self.attempts else Unavailable
+        return kind("; ".join(problems) or f"{self._nodes[0]}: no time left to connect")
 
     def _close(self, attempt: A) -> Target:
         attempt.close()

@@ -280,9 +280,7 @@ class Attempt:
                 )
                 address = race.resolved(self, dial.distinct_addresses(found), monotonic())
             handshake.stage = Stage.CONNECTION
-            host, port, *ipv6 = address[1]
-            scope = f"%{ipv6[1]}" if ipv6 and ipv6[1] else ""
-            await loop.create_connection(lambda: self.connection, host + scope, port)
+            await loop.create_connection(lambda: self.connection, *dial.host_and_port(address[1]))
             await self.connection.greet(handshake)
 
 
