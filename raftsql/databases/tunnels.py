@@ -19,8 +19,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from typing import Any, Final, cast
 
-import grpc
-
 from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe, host_and_port
 from raftsql.net.listener import PortKind
 from raftsql_common import platform, routing
@@ -104,6 +102,10 @@ def receive_socket(host: socket.socket) -> tuple[socket.socket, Any, PortKind | 
         return None
 
 
+class _NotRunning(ConnectionRefusedError):
+    """A host has responded that it doesn't run the database."""
+
+
 class TunnelDialer(Dialer):
     """Opens connections to the children of other hosts that serve one database."""
 
@@ -111,29 +113,29 @@ class TunnelDialer(Dialer):
         super().__init__(hosts.secret.for_database(database_id), hosts.certificates, hosts._offset)
         self._target = database_id + BY_ID
 
-    def channel(self, address: str) -> grpc.aio.Channel:
-        options = routing.grpc_options(self.peer_address(address))
-        return self._channel(routing.authority(self._target), options)
+    def _route(self, located: str) -> tuple[str, dict[str, int | str]]:
+        return routing.authority(self._target), routing.grpc_options(located)
 
     async def probe(self, address: str) -> Probe:
         try:
+            located = await self._locate(address)
             async with asyncio.timeout(CONNECT_SECONDS):
-                (await self._open(address)).close()
-        except ConnectionRefusedError:
+                (await self._open(located)).close()
+        except _NotRunning:
             return Probe.REFUSED
-        except TimeoutError:
+        except (TimeoutError, socket.gaierror, ValueError):
             return Probe.UNKNOWN
-        except OSError:  # For a host name with several addresses, this includes refusals.
+        except OSError:  # The host has exited only if all of its addresses refuse.
             is_down = await super().probe(address) is Probe.REFUSED
             return Probe.REFUSED if is_down else Probe.UNKNOWN
         return Probe.OPEN
 
-    async def _endpoint(self, address: str) -> dict[str, Any]:
-        return {"sock": await self._open(address)}
+    async def _endpoint(self, located: str) -> dict[str, Any]:
+        return {"sock": await self._open(located)}
 
-    async def _open(self, address: str) -> socket.socket:
+    async def _open(self, located: str) -> socket.socket:
         """Return a socket that a child has accepted. Raises OSError."""
-        reader, writer = await asyncio.open_connection(*host_and_port(self.peer_address(address)))
+        reader, writer = await asyncio.open_connection(*host_and_port(located))
         with closing(writer):
             writer.write(routing.request(self._target))
             try:
@@ -141,7 +143,7 @@ class TunnelDialer(Dialer):
             except (EOFError, asyncio.LimitOverrunError):
                 route = None
             if route is Route.NOT_RUNNING:
-                raise ConnectionRefusedError("the database's process is not running")
+                raise _NotRunning("the database's process is not running")
             if route is not Route.CONNECTED or writer.is_closing():
                 raise ConnectionError("the node did not accept the connection")
             return _duplicate(writer.transport)

@@ -10,16 +10,20 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import Enum
+from itertools import starmap
 from typing import Any, Final, TypeVar
+from urllib.parse import quote
 
 import grpc
 
 from raftsql.auth.derived_certificates import NODE_NAME, DerivedCertificates
 from raftsql.auth.secret import ClusterSecret
 from raftsql.auth.tls import Certificates
+from raftsql.net.lookup import look_up
+from raftsql_driver.network import dial
 from raftsql_proto.peers_pb2_grpc import PeersStub
 
 P = TypeVar("P", bound=asyncio.Protocol)
@@ -31,7 +35,7 @@ MAX_MESSAGE_BYTES: Final = 72 << 20
 """Maximum size of a gRPC message. One log entry can be as large as 64 MiB."""
 
 CONNECT_SECONDS = 1.0
-"""Timeout for connecting to another node."""
+"""Timeout for connecting to another node. No timeout here includes the DNS lookup."""
 
 MAX_PORT = 65_535
 
@@ -100,33 +104,51 @@ class Dialer:
         """Find out whether the process of the node at `address` is running."""
         return await probe(self.peer_address(address))
 
-    def channel(self, address: str) -> grpc.aio.Channel:
-        """Return a gRPC channel that uses its own connection to the node at `address`."""
-        return self._channel(self.peer_address(address), {})
+    async def _locate(self, address: str) -> str:
+        """Return the IP address and port at which to dial a node. Raises OSError or ValueError."""
+        found = await look_up(*host_and_port(self.peer_address(address)))
+        if len(found) > 1:
+            found = [await _first_open(found)]
+        host, port = dial.host_and_port(found[0][1])
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
-    def _channel(self, target: str, extra: dict[str, int | str]) -> grpc.aio.Channel:
+    def _server_name(self, address: str) -> str:
+        """Return the name for which a node's certificate must be valid."""
+        return NODE_NAME if self.certificates is None else address.rpartition(":")[0]
+
+    @asynccontextmanager
+    async def channel(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
+        """Look up the node at `address`, and yield a gRPC channel with its own connection to it."""
+        located = self.peer_address(address)
+        with suppress(OSError, ValueError):  # The channel's first call reports the failure.
+            located = await self._locate(address)
+        target, extra = self._route(located)
         options = dict(CHANNEL_OPTIONS) | extra
-        if self.certificates is None:
-            options["grpc.ssl_target_name_override"] = NODE_NAME
-        credentials = self.tls.channel_credentials()
-        return grpc.aio.secure_channel(f"dns:///{target}", credentials, list(options.items()))
+        options["grpc.ssl_target_name_override"] = self._server_name(address)
+        target, credentials = f"dns:///{quote(target, safe='[]:')}", self.tls.channel_credentials()
+        async with grpc.aio.secure_channel(target, credentials, list(options.items())) as channel:
+            yield channel
+
+    def _route(self, located: str) -> tuple[str, dict[str, int | str]]:
+        """Return the target and the additional options of a channel to a node."""
+        return located, {}
 
     async def connect(self, address: str, protocol_factory: Callable[[], P]) -> P:
         """Open a connection to a node for the driver's protocol, and return the protocol instance.
         Raises OSError."""
-        host, _ = host_and_port(address)
+        located = await self._locate(address)
         async with asyncio.timeout(CONNECT_SECONDS * 5):
             _, protocol = await asyncio.get_running_loop().create_connection(
                 protocol_factory,
-                **await self._endpoint(address),
+                **await self._endpoint(located),
                 ssl=self.tls.client_context(),
-                server_hostname=NODE_NAME if self.certificates is None else host,
+                server_hostname=self._server_name(address).strip("[]"),
             )
         return protocol
 
-    async def _endpoint(self, address: str) -> dict[str, Any]:
+    async def _endpoint(self, located: str) -> dict[str, Any]:
         """Return the arguments of `create_connection` that lead to a node."""
-        host, port = host_and_port(self.peer_address(address))
+        host, port = host_and_port(located)
         return {"host": host, "port": port}
 
     async def call(
@@ -195,21 +217,30 @@ class Probe(Enum):
 async def probe(address: str) -> Probe:
     """Try to connect to every IP address of a host. Return REFUSED only if all of them refuse."""
     try:
-        async with asyncio.timeout(CONNECT_SECONDS):
-            host, port = host_and_port(address)
-            loop = asyncio.get_running_loop()
-            addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = await look_up(*host_and_port(address))
     except (OSError, ValueError):
         return Probe.UNKNOWN
-    results = set(
-        await asyncio.gather(
-            *(_probe_address(family, address) for family, *_, address in addresses)
-        )
-    )
+    results = set(await asyncio.gather(*starmap(_probe_address, addresses)))
     if Probe.OPEN in results:
         return Probe.OPEN
     # The process is known to have exited only if every usable address refused the connection.
     return Probe.REFUSED if results - {None} == {Probe.REFUSED} else Probe.UNKNOWN
+
+
+async def _first_open(addresses: list[tuple[int, Any]]) -> tuple[int, Any]:
+    """Return the address that first accepts a connection, or the first address if none does."""
+    pending = {asyncio.create_task(_probe_address(*address)): address for address in addresses}
+    try:
+        while pending:
+            done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                address = pending.pop(task)
+                if task.result() is Probe.OPEN:
+                    return address
+    finally:
+        for task in pending:
+            task.cancel()
+    return addresses[0]
 
 
 async def _probe_address(family: int, address: Any) -> Probe | None:

@@ -117,8 +117,8 @@ async def _request_status(polled: PolledMember, dialer: Dialer) -> None:
     loop = asyncio.get_running_loop()
     try:
         async with (
-            asyncio.timeout(STATUS_TIMEOUT_SECONDS),
             dialer.channel(polled.address) as channel,
+            asyncio.timeout(STATUS_TIMEOUT_SECONDS),
         ):
             await channel.channel_ready()
             started = loop.time()
