@@ -57,7 +57,9 @@ MAX_AUDITED_FAILURES: Final = 200
 MAX_AUDITED_CHARACTERS: Final = 500
 """Maximum length of a string field in an audit record."""
 
-log = logging.getLogger("raftsql.audit")
+AUDIT_LOGGER: Final = "raftsql.audit"
+
+log = logging.getLogger(AUDIT_LOGGER)
 
 
 class CallRejected(Exception):

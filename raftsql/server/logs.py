@@ -12,17 +12,21 @@ import logging
 import os
 import re
 import shutil
-import sys
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import apsw
 
+from raftsql.auth.authenticator import AUDIT_LOGGER
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.raft.follower import LogLost
+from raftsql.server.log_writer import LogWriter
 from raftsql.storage.errors import CorruptJournal, DatabaseBehind, JournalLost
+
+_STANDARD_ERROR: Final = 2
 
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """The control characters except tab and line feed. They could reconfigure a reader's terminal."""
@@ -79,16 +83,19 @@ def _escape_controls(text: str) -> str:
     return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
+@cache
+def writer() -> LogWriter:
+    """Return the process's handler for standard error. Flush it before the process ends."""
+    return LogWriter(_STANDARD_ERROR)
+
+
 def configure(level: str, style: str, context: Callable[[], LogContext]) -> None:
     """Set the log level and format, at startup and after each configuration reload."""
+    writer().setFormatter(LogFormatter(style, context))
     root = logging.getLogger()
-    for old in root.handlers[:]:
-        if isinstance(old.formatter, LogFormatter):
-            root.removeHandler(old)
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(LogFormatter(style, context))
-    root.addHandler(handler)
+    root.addHandler(writer())
     root.setLevel(level.upper())
+    logging.getLogger(AUDIT_LOGGER).setLevel(logging.INFO)  # No level hides the audit records.
 
 
 FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})

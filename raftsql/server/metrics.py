@@ -50,6 +50,12 @@ METRICS: Final = (
         ("reason",),
     ),
     Spec("start_time_seconds", GAUGE, "Start time of the node, in seconds since the Unix epoch"),
+    Spec(
+        "log_lines_dropped_total",
+        COUNTER,
+        "Number of ordinary log lines and audit records that could not be written",
+        ("kind",),
+    ),
     Spec("raft_term", GAUGE, "Current Raft term"),
     Spec("raft_role", GAUGE, "1 for the node's current role, 0 for the other roles", ("role",)),
     Spec("raft_is_leader", GAUGE, "1 if the node is the leader"),

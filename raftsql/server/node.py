@@ -421,6 +421,7 @@ class NodeServer:
         transfer, activity = self.file_transfer, self.clients.activity
         measurements = {
             "start_time_seconds": self.started_at,
+            "log_lines_dropped": logs.writer().dropped,
             "clients_connected": len(self.clients.streams),
             "write_lock_blocked_seconds": activity and activity.blocked_seconds,
             "snapshots_in_flight": transfer and transfer.snapshots_sending,
@@ -493,6 +494,7 @@ class NodeServer:
         """End the process without waiting. The next start recovers as after a crash."""
         for grpc_server in self._grpc_servers:
             grpc_server.remove_sockets()
+        logs.writer().flush()
         os._exit(code)
 
     async def drain_clients(self, seconds: float) -> None:

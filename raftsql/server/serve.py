@@ -71,10 +71,12 @@ def run(
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             return runner.run(_serve(settings, read, create))
     except (SettingsError, SecretFileError, CertificateFileError) as error:
-        print(f"raftsql serve: {error}", file=sys.stderr)
+        logs.writer().write_last(f"raftsql serve: {error}")
         return 2
     except STARTUP_ERRORS as error:
         return _report_failure(error, ExitContext(settings.data_dir))
+    finally:
+        logs.writer().flush()
 
 
 def restart() -> NoReturn:
@@ -84,7 +86,7 @@ def restart() -> NoReturn:
     """
     log.warning("restarting")
     sys.stdout.flush()
-    sys.stderr.flush()
+    logs.writer().flush()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
@@ -188,7 +190,7 @@ async def _open_data_dir(bootstrap: Bootstrap, lease_ms: int) -> DataDir:
 
 def _report_failure(failure: BaseException, context: ExitContext) -> int:
     """Print the exit message for a fatal error, and return the exit code."""
-    print(f"raftsql serve: {exit_message(failure, context)}", file=sys.stderr)
+    logs.writer().write_last(f"raftsql serve: {exit_message(failure, context)}")
     return exit_code(failure)
 
 

@@ -89,6 +89,7 @@ def test_emptied_bootstrap_node_reports_foreign_cluster(
     # The warning suggests removing the node from its old cluster, which then stops contacting it.
     command = f"raftsql remove 1 --url {alone['unready_reason'].split('--join ')[1]}"
     assert command in alone["unready_reason"]
+    wait_until(lambda: "clients may read the wrong data" in first.output(), "the log message")
     assert first.output().count("clients may read the wrong data from this node") == 1
     assert run_admin("remove", "1", "--yes", url=f"{second.address},{third.address}")[0] == 0
     first.wait_for(lambda s: s["ready"], "the warning to clear")

@@ -44,7 +44,7 @@ def test_leader_clock_jump_does_not_affect_timestamps(tmp_path: Path) -> None:
         leader = nodes.leader()
         nodes.set_clock(leader, TEN_YEARS)
         assert years_ahead(connection) == 0
-        assert "by +315360000 s" in nodes.log(leader)
+        nodes.wait_until(lambda: "by +315360000 s" in nodes.log(leader), "the warning")
         # A node that starts with a skewed clock and soon becomes the leader is corrected too.
         nodes.set_clock(leader, 0)
         other = nodes.follower()

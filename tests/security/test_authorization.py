@@ -176,6 +176,7 @@ def test_leader_audits_a_forwarded_call_as_its_user(cluster: Cluster) -> None:
     follower = cluster.node("--join", leader.address).start()
     wait_until(lambda: "node 2 is now a voter" in follower.output(), "a second voter")
     command(follower, "verify")
+    wait_until(lambda: '"event": "verify"' in leader.output(), "the audit record")
     (record,) = (line for line in leader.output().splitlines() if '"event": "verify"' in line)
     assert '"user": "root"' in record
 

@@ -19,6 +19,7 @@ from tests.support.certificates import Authority
 from tests.support.nodes import Nodes
 from tests.support.nodes import raftsql as run_raftsql
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import wait_until
 
 
 def presented_certificate(port: int) -> bytes:
@@ -47,7 +48,8 @@ def test_rotates_certificate_without_restart(tmp_path: Path) -> None:
         )
         with secured.connect("root") as after:
             assert after.execute("SELECT what FROM secrets").fetchall() == [("hidden",)]
-        assert "cannot reload the TLS certificate" in secured.nodes[0].output()
+        node = secured.nodes[0]
+        wait_until(lambda: "cannot reload the TLS certificate" in node.output(), "the error")
     finally:
         secured.stop()
 

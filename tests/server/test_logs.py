@@ -12,6 +12,7 @@ from pathlib import Path
 import apsw
 import pytest
 
+from raftsql.auth.authenticator import AUDIT_LOGGER
 from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.raft.follower import LogLost
 from raftsql.server.logs import (
@@ -23,6 +24,7 @@ from raftsql.server.logs import (
     configure,
     exit_code,
     exit_message,
+    writer,
 )
 from raftsql.storage.errors import CorruptJournal, DatabaseBehind, JournalLost, JournalPoisoned
 
@@ -71,7 +73,7 @@ def test_includes_traceback() -> None:
     assert "ValueError: broken" in entry["trace"]
 
 
-def test_reconfigures_level_and_format(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reconfigures_level_and_format(capfd: pytest.CaptureFixture[str]) -> None:
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     try:
@@ -81,10 +83,14 @@ def test_reconfigures_level_and_format(capsys: pytest.CaptureFixture[str]) -> No
         logging.getLogger("raftsql.x").info("unheard")
         configure("info", "json", LogContext)
         logging.getLogger("raftsql.x").info("heard")
+        configure("error", "json", LogContext)
+        logging.getLogger(AUDIT_LOGGER).info("audited")
+        writer().flush()
     finally:
         root.handlers = handlers
         root.setLevel(level)
-    assert json.loads(capsys.readouterr().err)["message"] == "heard"
+    lines = capfd.readouterr().err.splitlines()
+    assert [json.loads(line)["message"] for line in lines] == ["heard", "audited"]
 
 
 def test_multiline_message_cannot_forge_log_lines() -> None:

@@ -150,7 +150,7 @@ def test_blames_holder_of_write_lock_everywhere(nodes: AdminCluster) -> None:
         return any(text in line and "sleeper" in line for line in lines)
 
     wait_until(lambda: has_logged("held the write lock"), "the holder in the log")
-    assert has_logged("DELETE FROM t")
+    wait_until(lambda: has_logged("DELETE FROM t"), "the blocked statement in the log")
 
 
 def test_requires_admin_and_names_missing_node(tmp_path: Path) -> None:
