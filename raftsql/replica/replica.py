@@ -374,7 +374,10 @@ class Replica:
         if self.suspended:
             self.reads.stop(self.suspended)
         elif self.reads.waiting and self.defers_to_leader:
-            self.reads.reject_forwardable(f"this node {describe_impairment(self.node.impairment)}")
+            reason = f"this node {describe_impairment(self.node.impairment)}"
+            self.reads.reject_forwardable(ErrorCode.OVERLOADED, reason)
+        elif self.reads.waiting and self.known_leader == NO_NODE:
+            self.reads.reject_forwardable(ErrorCode.NOT_LEADER, "no leader is reachable")
         self.scheduler.expire(now)
         self._recheck_lock()
 

@@ -635,12 +635,12 @@ class PendingReads:
             return age_ms is None or age_ms > read.max_staleness_ms
         return read.consistency is not Consistency.SESSION or read.token > self._node.log.applied
 
-    def reject_forwardable(self, reason: str) -> None:
-        """Reject the clients' waiting reads. Their retries will go to the leader."""
+    def reject_forwardable(self, error_code: ErrorCode, reason: str) -> None:
+        """Reject the clients' waiting reads, so that another node serves their retries."""
         rejected = [read for read in self.waiting if read.is_forwardable]
         self.waiting = [read for read in self.waiting if not read.is_forwardable]
         for read in rejected:
-            read.reply.rejected(ErrorCode.OVERLOADED, reason)
+            read.reply.rejected(error_code, reason)
 
     def _drop_late(self, reads: list[Read], now_ms: int) -> None:
         late = [read for read in reads if is_abandoned(read, now_ms)]

@@ -131,12 +131,15 @@ class Routes:
             self._next_home(now)
 
     def not_leader(self, node: str, leader: str, now: float) -> None:
-        """Record a NOT_LEADER response from `node`, whose `leader` hint may be empty."""
+        """Record a NOT_LEADER response from `node`, whose `leader` hint may be empty.
+
+        A node that knows no leader may be partitioned, so it doesn't stay the home node.
+        """
         if self.leader == node:
             self.leader = ""
         if leader != node:
             self.record_leader(leader, [leader], now)
-        if self.write_node(now) == node:
+        if self.write_node(now) == node or (self.home == node and not leader):
             self._next_home(now)
 
     def _is_usable(self, node: str, now: float) -> bool:

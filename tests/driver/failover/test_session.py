@@ -147,6 +147,13 @@ def test_leader_that_steps_down_is_forgotten() -> None:
     assert known.leader == ""
 
 
+def test_session_reads_leave_a_node_without_a_leader() -> None:
+    known = routes()
+    known.record_leader("c:3", [], now=0.0)
+    known.not_leader("a:1", "", now=0.0)
+    assert (known.write_node(0.2), known.home) == ("c:3", "b:2")
+
+
 def test_node_without_leader_does_not_override_known_leader() -> None:
     known = routes()
     known.record_leader("b:2", [], now=0.0)

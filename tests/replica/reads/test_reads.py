@@ -241,6 +241,16 @@ def test_wait_for_bookmark_beyond_the_log_is_limited(leader: ReplicaHarness) -> 
     assert len(leader.replica.reads) == 0
 
 
+def test_follower_returns_waiting_read_once_it_has_lost_the_leader(leader: ReplicaHarness) -> None:
+    harness = follower(leader)
+    reply = harness.read(COUNT, Consistency.SESSION, token=1 << 40, is_forwardable=True)
+    harness.advance(50)
+    assert reply.response_count == 0
+    for _ in range(60):
+        harness.advance(50)
+    assert reply.error_code is ErrorCode.NOT_LEADER
+
+
 def test_stop_rejects_every_read_once(leader: ReplicaHarness) -> None:
     requested = leader.read(COUNT, Consistency.QUORUM)
     leader.pump()
