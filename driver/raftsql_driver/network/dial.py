@@ -124,7 +124,9 @@ class Attempt:
             handshake.receive((yield from self._read(opened)))
         self._race.answered(self, monotonic())
         if not handshake.frames:
-            opened.sendall(handshake.proof())
+            began, proof = monotonic(), handshake.proof()
+            self._race.exclude(monotonic() - began)
+            opened.sendall(proof)
         while not handshake.frames:
             handshake.receive((yield from self._read(opened)))
 

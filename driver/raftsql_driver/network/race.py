@@ -164,6 +164,17 @@ class Race(Generic[A]):
         interrupted = [self._close(other) for other in list(self.attempts) if other is not attempt]
         self._untried.extend(dict.fromkeys(interrupted))
 
+    def exclude(self, seconds: float) -> None:
+        """Postpone the deadline by the time that the client took to compute its password proof.
+
+        That work can't be interrupted, and many processes that start together make it slow.
+        Failing afterward would only make each of them do it again.
+        """
+        self._began += seconds
+        self.deadline += seconds
+        if self._dialing_since is not None:
+            self._dialing_since += seconds
+
     def failed(self, attempt: A, error: Exception) -> None:
         """Close an attempt that has failed. The error's message must name the node."""
         stage, target = attempt.stage, self._close(attempt)

@@ -210,10 +210,10 @@ class _Connection(asyncio.Protocol):
         while not handshake.has_answered:
             handshake.receive(await self._read(handshake))
 
-    async def log_in(self, handshake: Handshake) -> AsyncStream:
+    async def log_in(self, handshake: Handshake, proof: bytes) -> AsyncStream:
         """Finish the handshake, including all bytes received after `Welcome`."""
-        if not handshake.frames:
-            self._write(await asyncio.to_thread(handshake.proof))
+        if proof:
+            self._write(proof)
         while not handshake.frames or not self._for_handshake.empty():
             handshake.receive(await self._read(handshake))
         self.stream = AsyncStream(handshake.node, handshake.frames, self, handshake.reader)
@@ -299,8 +299,11 @@ async def open_stream(race: Race[Attempt], credentials: Credentials) -> AsyncStr
             try:
                 attempt.task.result()
                 race.answered(attempt, monotonic())
+                handshake, began = attempt.handshake, monotonic()
+                proof = b"" if handshake.frames else await asyncio.to_thread(handshake.proof)
+                race.exclude(monotonic() - began)
                 async with asyncio.timeout(race.deadline - monotonic()):
-                    stream = await attempt.connection.log_in(attempt.handshake)
+                    stream = await attempt.connection.log_in(handshake, proof)
             except TimeoutError:
                 raise race.error(race.deadline) from None
             except Unavailable as error:
