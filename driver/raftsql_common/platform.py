@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import IO, Final, NamedTuple
 
 if sys.platform != "win32":
@@ -77,6 +77,41 @@ def _sync_drive(descriptor: int) -> bool:
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
     return False
+
+
+def write_back(descriptor: int, offset: int, size: int) -> int:
+    """Write the dirty pages in a range of a file to the disk, and return where the work ended.
+
+    This makes nothing durable, but shortens the next `sync`. Only Linux can write back a range.
+    Other systems sync the whole file.
+    """
+    if (sync_file_range := _find_sync_file_range()) is not None:
+        try:
+            sync_file_range(descriptor, offset, size)
+            return offset + size
+        except OSError as error:
+            if error.errno not in (errno.ENOSYS, errno.ENOTSUP):  # Some sandboxes lack the call.
+                raise
+    end = os.fstat(descriptor).st_size
+    sync_data(descriptor)
+    return max(end, offset + size)
+
+
+@cache
+def _find_sync_file_range() -> Callable[[int, int, int], None] | None:
+    import ctypes  # Imported here because clients don't need it.
+
+    libc = None if IS_WINDOWS else ctypes.CDLL(None, use_errno=True)
+    if (function := getattr(libc, "sync_file_range", None)) is None:
+        return None
+    function.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
+    write_and_wait = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER.
+
+    def sync_file_range(descriptor: int, offset: int, size: int) -> None:
+        if function(descriptor, offset, size, write_and_wait):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+    return sync_file_range
 
 
 def preallocate(descriptor: int, size: int) -> None:

@@ -406,5 +406,6 @@ class ReplicaLoop:
             self.stores.shared.close()
         if self.failure is None and not self.writer_is_stuck:
             self.stores.machine.close()
+            self.checkpoints.release_file()
             self.stores.journal.close()
         self.stores.datadir.close()

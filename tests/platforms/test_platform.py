@@ -41,6 +41,27 @@ def record_syncs(monkeypatch: pytest.MonkeyPatch, error: int) -> list[str]:
     return calls
 
 
+def test_write_back_reports_errors() -> None:
+    reader, writer = os.pipe()
+    with open(reader), open(writer), pytest.raises(OSError, match=r"seek|Invalid"):
+        platform.write_back(reader, 0, 4096)
+
+
+@pytest.mark.parametrize("has_function", [False, True])
+def test_write_back_syncs_whole_file_without_sync_file_range(
+    monkeypatch: pytest.MonkeyPatch, descriptor: int, has_function: bool
+) -> None:
+    def unsupported(*_: int) -> None:
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    os.write(descriptor, bytes(100))
+    calls = record_syncs(monkeypatch, 0)
+    function = unsupported if has_function else None
+    monkeypatch.setattr(platform, "_find_sync_file_range", lambda: function)
+    assert platform.write_back(descriptor, 0, 10) == 100
+    assert calls == ["full"]
+
+
 @pytest.mark.parametrize("sync", [platform.sync, platform.sync_data])
 @pytest.mark.parametrize(("error", "expected"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"])])
 def test_sync_uses_fsync_only_without_full_sync(

@@ -109,6 +109,8 @@ class Writer:
         self.interrupter = Interrupter()
         self.wal_bytes = 0
         """The size of the WAL in bytes, as of the last commit."""
+        self.largest_commit_bytes = 0
+        """The most that one commit has added to the WAL, since a checkpoint reset this figure."""
         self.wait_for_lock: Callable[[int], bool] = lambda tries: False
         """The busy handler. SQLite calls the handler while another process has locked the database.
         The handler receives the number of failed attempts, and returns whether to try again."""
@@ -164,7 +166,11 @@ class Writer:
         return self.wait_for_lock(tries)
 
     def _count_wal(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
-        self.wal_bytes = pages * self.wal_page_bytes
+        size = pages * self.wal_page_bytes
+        added = size - self.wal_bytes if size > self.wal_bytes else size  # After a WAL restart.
+        if added > self.largest_commit_bytes:
+            self.largest_commit_bytes = added
+        self.wal_bytes = size
         return apsw.SQLITE_OK
 
     def reconnect(self) -> None:

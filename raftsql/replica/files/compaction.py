@@ -2,8 +2,11 @@
 
 The database itself serves as the Raft snapshot. A checkpoint makes it durable up to some entry, and
 the log up to that entry can then be discarded. A tail of recent entries is kept so that slow
-followers don't need a snapshot. The WAL is synced as it grows, because one large fsync would delay
-the journal's fsyncs. See docs/decisions/0003-database-as-snapshot.md.
+followers don't need a snapshot. See docs/decisions/0003-database-as-snapshot.md.
+
+The WAL can restart only after a checkpoint that no write has overtaken, so the writer thread must
+finish each checkpoint. The checkpoint thread leaves it as little as possible: it works in rounds,
+each of which copies what was committed during the previous one, and writes it back to the disk.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from raftsql.raft.node import Node
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.disk_space import wal_file_bytes
 from raftsql.replica.files.stores import Stores
+from raftsql.replica.files.writeback import Writeback
 from raftsql.storage.journal import Journal
 from raftsql.util.threads import JobThread
 
@@ -137,13 +141,28 @@ class LogCompaction:
 T = TypeVar("T")
 
 SYNC_BYTES = 1 << 20
-"""WAL growth in bytes after which the WAL is synced."""
+"""WAL growth in bytes after which the WAL is synced. The writer thread may copy as much."""
 
 MAX_WAL_BYTES = 4 << 20
 """WAL size in bytes above which the WAL is checkpointed and restarted."""
 
 HELD_SECONDS = 1.0
 """Delay before the next attempt to restart the WAL, after a read view prevented it."""
+
+
+def needs_another_round(*, left: int, copied: int, largest_commit: int, wal: int) -> bool:
+    """Return whether the rest of a checkpoint should be kept from the writer thread.
+
+    If the writes keep outpacing the disk, further rounds would only let the WAL grow. The writer
+    thread then takes over, which holds the writes back. One large write is no such trend.
+
+    Args:
+        left: The bytes that remain to be copied.
+        copied: The bytes that the latest round has copied.
+        largest_commit: The size of the largest commit since the previous decision.
+        wal: The size of the WAL.
+    """
+    return left > SYNC_BYTES and (left < 0.9 * copied or largest_commit > wal / 4)
 
 
 class CheckpointProgress(NamedTuple):
@@ -170,6 +189,7 @@ class Checkpoints:
         This connection keeps the shared file lock even when a repair has closed all other
         connections (see `database_file`).
         """
+        self._writeback = Writeback(stores.database)
         self._lock = threading.Lock()
         """The lock that a thread holds while using or closing `_compactor`."""
         self._busy = False
@@ -201,20 +221,27 @@ class Checkpoints:
         self._held_until = 0.0
 
     def stop(self) -> None:
+        self._writeback.is_cancelled = True
         self._thread.shutdown(wait=True)
         self.close_database()
 
     def close_database(self) -> None:
         """Close the database file, and suspend checkpoints until `database_opened` is called."""
+        self._writeback.is_cancelled = True
         with self._lock:
             if self._compactor is not None:
                 self._compactor.close()
                 self._compactor = None
 
+    def release_file(self) -> None:
+        """Close the last descriptor of the database file. All connections must be closed."""
+        self._writeback.close()
+
     def database_opened(self) -> None:
         """Resume checkpoints with the new database file."""
         with self._lock:
             self._compactor = Compactor(self._stores.database, Disk())
+            self._writeback.resume()
             self._busy = False
 
     def make_durable(self) -> asyncio.Future[Position | None]:
@@ -236,9 +263,27 @@ class Checkpoints:
             return None if self._compactor is None else work(self._compactor)
 
     def _compact(self, compactor: Compactor) -> Position | None:
+        """Run one round of a checkpoint.
+
+        SQLite syncs the database file only if no write has committed during the round. Without the
+        writeback, all copied pages would be left for the fsync in `restart_wal`.
+        """
+        size = self._stores.machine.wal_bytes
+        self._writeback.write_wal()
+        if self._writeback.is_cancelled:
+            return None
         durable = compactor.compact()
+        self._synced = size
         self.next_commit_syncs |= compactor.progress.is_complete
+        self._writeback.write_database(compactor.copied_bytes)
         return durable
+
+    def _sync(self, compactor: Compactor) -> None:
+        size = self._stores.machine.wal_bytes
+        self._writeback.write_wal()
+        if not self._writeback.is_cancelled:
+            compactor.sync()
+            self._synced = size
 
     def _check_error(self, done: asyncio.Future[Any]) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
@@ -255,8 +300,8 @@ class Checkpoints:
             self._busy = True
             self._in_thread(self._compact).add_done_callback(self._checkpointed)
         elif size - self._synced > SYNC_BYTES:
-            self._busy, self._synced = True, size
-            self._in_thread(Compactor.sync).add_done_callback(self._idle)
+            self._busy = True
+            self._in_thread(self._sync).add_done_callback(self._idle)
 
     def _has_rolled_back_pages(self) -> bool:
         """Return whether the WAL file is oversized, as it is after a large write is rolled back."""
@@ -301,14 +346,25 @@ class Checkpoints:
             self._awaits_apply = machine.in_transaction
             if self._compactor is None or machine.in_transaction:
                 return
-            if self._compactor.restart_wal():
-                machine.wal_bytes = self._synced = 0
-                self._held_until, self.next_commit_syncs = 0.0, True
-            else:
-                self.blocked_at = self._compactor.progress
-                self.blocked_restarts += 1
+            self._finish_checkpoint(self._compactor)
         finally:
             self._lock.release()
+
+    def _finish_checkpoint(self, compactor: Compactor) -> None:
+        machine, left = self._stores.machine, compactor.left_bytes()
+        largest, machine.largest_commit_bytes = machine.largest_commit_bytes, 0
+        # The read view may have ended since the round, and the writer must not copy all it held.
+        is_held = not compactor.progress.is_complete and left > MAX_WAL_BYTES
+        if not is_held and needs_another_round(
+            left=left, copied=compactor.copied_bytes, largest_commit=largest, wal=machine.wal_bytes
+        ):
+            self._held_until = 0.0
+        elif not is_held and compactor.restart_wal():
+            machine.wal_bytes = self._synced = 0
+            self._held_until, self.next_commit_syncs = 0.0, True
+        else:
+            self.blocked_at = compactor.progress
+            self.blocked_restarts += 1
 
 
 # With synchronous=NORMAL, a power failure may undo the latest SQLite transactions, which are then
@@ -317,7 +373,7 @@ class Checkpoints:
 #
 # 1. Read the applied position P in a short read transaction.
 # 2. Run a passive checkpoint. SQLite syncs the WAL, copies its pages into the database file, and
-#    syncs that file if it copied all of them.
+#    syncs that file if it copied all of them and no write has committed meanwhile.
 # 3. If a read view kept SQLite from copying all pages, sync the WAL explicitly.
 #
 # P was committed before that sync, and SQLite overwrites the WAL only after all of it is durable in
@@ -340,6 +396,9 @@ class Compactor:
         self._directory_synced = False
         self.progress = CheckpointProgress()
         """The progress of the last call to `compact`."""
+        self.copied_bytes = 0
+        """The part of the WAL that the last call to `compact` has copied."""
+        self._page_bytes = 0
 
     @contextmanager
     def _errors_are_fatal(self) -> Iterator[None]:
@@ -363,7 +422,10 @@ class Compactor:
         """
         with self._errors_are_fatal(), suppress(apsw.NoMemError):
             durable, _ = system_tables.position(self._connection)
+            self._page_bytes = self._connection.pragma("page_size")
+            _, before = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
             pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+            self.copied_bytes = max(copied - before, 0) * self._page_bytes
             self.progress = CheckpointProgress(copied, copied == pages)
             if copied < pages:
                 self._disk.sync_file(self._wal)
@@ -373,6 +435,12 @@ class Compactor:
                 self._directory_synced = True
             return durable
         return None
+
+    def left_bytes(self) -> int:
+        """Return the size of the committed pages in the WAL that are not yet copied."""
+        with self._errors_are_fatal():
+            pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        return (pages - copied) * self._page_bytes
 
     def sync(self) -> None:
         """Sync the WAL, so that a later `compact` has less to write."""

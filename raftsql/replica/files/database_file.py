@@ -7,6 +7,7 @@ the checksum VFS, that leaves correct pages with wrong checksums.
 
 While the node runs, its shared file lock prevents that checkpoint. POSIX drops the lock when the
 process closes *any* descriptor of the file, so the node must open the file only through SQLite.
+The one exception is `Writeback`, which closes its descriptor after the last connection.
 
 To protect the WAL while the node is down, the node keeps a hard link to it. If another program has
 deleted the WAL, the node restores it from the link. To SQLite, this looks like a crash at the end

@@ -39,6 +39,7 @@ from raftsql.replica.files.file_store import (
     free,
 )
 from raftsql.replica.files.stores import Stores, open_readers
+from raftsql.replica.files.writeback import freed_in_background
 from raftsql.sql.commands import THROTTLED, Restore, decode_restore, encode
 from raftsql.storage.datadir import DataDir
 
@@ -310,7 +311,8 @@ class DatabaseInstaller:
         self._close_database()
         self.checksums.clear()
         stores.datadir.write_install_marker(position)
-        install(incoming, stores.database, self.disk, keep_old=is_repair)
+        with freed_in_background(stores.database):
+            install(incoming, stores.database, self.disk, keep_old=is_repair)
         # Delete any restore file that a crash left behind and that this database supersedes.
         for left in stores.database.parent.glob(f"{stores.database.name}{_TAKEN}*"):
             self.disk.remove(left)
@@ -342,6 +344,7 @@ class DatabaseInstaller:
     def _close_database(self) -> None:
         self._close_readers()
         self._stores.machine.close()
+        self._checkpoints.release_file()
 
     def _close_readers(self) -> None:
         """Close all connections but the writer's. Running reads fail, and their clients retry."""

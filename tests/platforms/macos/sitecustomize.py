@@ -54,6 +54,7 @@ sys.addaudithook(hide_proc)
 
 # Other packages must keep seeing Linux, because they load binaries for it.
 sys.platform = "darwin"
-import raftsql_common.platform  # noqa: E402, F401
+import raftsql_common.platform  # noqa: E402
 
+raftsql_common.platform._find_sync_file_range = lambda: None
 sys.platform = "linux"
