@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import availability, network, operations, plan, systems
+from benchmarks.availability import hosts
 from benchmarks.availability.events import EVENTS, Event
 from benchmarks.databases import measure_cost, measure_isolation
 from benchmarks.results import PUBLISHED, RAFTSQL, ROOT
@@ -28,7 +29,7 @@ from benchmarks.runner import Runner
 from benchmarks.systems.base import System, output_of
 
 SMOKE_SHRINK = 200
-OPT_IN = "large", "databases", "availability"
+OPT_IN = "large", "databases", "pauses", "availability"
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
@@ -71,6 +72,7 @@ def steps(shrink: int, events: Sequence[Event] = EVENTS) -> dict[str, Callable[[
         "large": large,
         "databases-isolation": measure_isolation,
         "databases-cost": partial(measure_cost, shrink=shrink),
+        "pauses": partial(availability.compare, events=events, shrink=shrink),
         "availability": partial(availability.measure, events=events, shrink=shrink),
     }
 
@@ -170,6 +172,12 @@ def parse_arguments() -> argparse.Namespace:
             parser.error(f"unknown step: {prefix!r}; choose from {', '.join(names)}")
     if options.seconds <= 0 or options.turns <= 0:
         parser.error("--seconds and --turns must be positive")
+    if "availability".startswith(tuple(options.only)):
+        if len(options.only) > 1 or not hosts.is_possible():
+            parser.error(
+                "the step availability must run alone, as root, with FUSE and loop devices"
+            )
+        options.no_delay = True  # A user namespace can't mount disks.
     return options
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks import plan
+from benchmarks.availability import disks
 from benchmarks.availability.events import EVENTS, MIGRATION_EVENTS, Event
 from benchmarks.results import (
     CONCURRENT,
@@ -23,6 +24,7 @@ from benchmarks.results import (
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
+    OWN_DISKS,
     POSTGRESQL,
     RAFTSQL,
     ROOT,
@@ -57,6 +59,15 @@ SUMMARY = [
 """The scenarios in the README. They must include workloads in which raftsql loses."""
 SUMMARY_EVENTS = "leader-hang", "restart", "vacuum", "stop"
 """The availability events in the README."""
+PROMISED_SECONDS = 2
+DISKS = {
+    OWN_DISKS: (
+        "own",
+        f"one disk of {disks.BYTES_PER_SECOND // 10**6} MB/s and {disks.IOPS:,} IOPS per node",
+    ),
+    LOOPBACK: ("shared", "one disk that all nodes shared"),
+}
+"""The setups of the availability events with their labels and descriptions, preferred one first."""
 SERIALIZABLE_BASELINES = {CONCURRENT: RAFTSQL, LOGIN_CONCURRENT: LOGIN}
 """For each system with concurrent transactions, the one that differs only in its mode."""
 LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
@@ -270,34 +281,70 @@ def _pauses(cell: Cell | None) -> str:
     return f"{seen.read_pause:.1f} / {seen.write_pause:.1f} / {seen.errors}"
 
 
-def _pause_table(results: Results, events: Sequence[Event]) -> str:
-    cells = [cell for event in events for cell in _cells(results, event.scenario)]
-    systems = [name for name in plan.FAILOVER if any(cell.system == name for cell in cells)]
-    rows = [
-        [event.title, *(_pauses(results.find(event.scenario, LOOPBACK, s)) for s in systems)]
-        for event in events
-        if _cells(results, event.scenario)
-    ]
-    return table(["Event", *systems], rows)
-
-
-def availability(results: Results) -> str:
-    """Return the pauses of reads and writes, and the number of errors, for each system."""
-    return _pause_table(results, [event for event in EVENTS if event not in MIGRATION_EVENTS])
+def _provenance(results: Results, cells: Sequence[Cell]) -> str:
+    """Return when, and on which disks, some availability events were measured."""
+    sentences = []
+    for setup, (_, description) in DISKS.items():
+        keys = sorted({cell.run for cell in cells if cell.network == setup})
+        dates = " and ".join(dict.fromkeys(key.split()[0] for key in keys))
+        commits = " and ".join(dict.fromkeys(results.runs[key]["Commit"] for key in keys))
+        if keys:
+            sentences.append(f"Measured with {description} on {dates}, at commit {commits}.")
+    return " ".join(sentences)
 
 
 def pauses(results: Results) -> str:
-    """Return the rows of `availability` that the README shows."""
-    return _pause_table(results, [event for event in EVENTS if event.name in SUMMARY_EVENTS])
+    """Return the README's comparison of the pauses and the errors, on one shared disk."""
+    found = {
+        event.title: [results.find(event.scenario, LOOPBACK, name) for name in plan.FAILOVER]
+        for event in EVENTS
+        if event.name in SUMMARY_EVENTS
+    }
+    rows = [[title, *map(_pauses, cells)] for title, cells in found.items() if any(cells)]
+    ours = [cells[0] for cells in found.values() if cells[0]]
+    return f"{table(['Event', *plan.FAILOVER], rows)}\n\n{_provenance(results, ours)}".strip()
+
+
+def _our_pauses(
+    results: Results, events: Sequence[Event], extra: dict[str, Callable[[Event, Cell | None], str]]
+) -> str:
+    """Return raftsql's pauses in the preferred setup. `extra` has further columns by title."""
+
+    def seconds(pause: float) -> str:
+        return f"**{pause:.1f}**" if round(pause, 1) > PROMISED_SECONDS else f"{pause:.1f}"
+
+    rows, cells = [], []
+    for event in events:
+        found = (results.find(event.scenario, setup, RAFTSQL) for setup in DISKS)
+        if (cell := next(filter(None, found), None)) is None:
+            figures = ["not measured", "", "", ""]
+        elif (seen := cell.disruption) is None or cell.error:
+            figures = [DISKS[cell.network][0], "**failed**", "", ""]
+        else:
+            figures = [DISKS[cell.network][0], *map(seconds, (seen.read_pause, seen.write_pause))]
+            figures.append(str(seen.errors))
+        cells += filter(None, [cell])
+        rows.append([event.title, *(column(event, cell) for column in extra.values()), *figures])
+    header = ["Event", *extra, "Disks", "Reads (s)", "Writes (s)", "Errors"]
+    return f"{table(header, rows, labels=2 + len(extra))}\n\n{_provenance(results, cells)}".strip()
+
+
+def availability(results: Results) -> str:
+    """Return the events that the promise covers."""
+    covered = [each for each in EVENTS if not each.exception and each not in MIGRATION_EVENTS]
+    return _our_pauses(results, covered, {})
+
+
+def exceptions(results: Results) -> str:
+    longer = [event for event in EVENTS if event.exception]
+    return _our_pauses(results, longer, {"Reason": lambda event, _: event.exception})
 
 
 def migrations(results: Results) -> str:
-    rows = [
-        [event.title, _pauses(cell), number(cell.baseline_seconds)]
-        for event in MIGRATION_EVENTS
-        for cell in _cells(results, event.scenario)
-    ]
-    return table(["Migration", RAFTSQL, "The same SQL on plain SQLite (s)"], rows)
+    def baseline(_: Event, cell: Cell | None) -> str:
+        return number(cell and cell.baseline_seconds)
+
+    return _our_pauses(results, MIGRATION_EVENTS, {"Plain SQLite (s)": baseline})
 
 
 def disruptions(results: Results, events: Sequence[Event] = EVENTS) -> str:
@@ -307,13 +354,14 @@ def disruptions(results: Results, events: Sequence[Event] = EVENTS) -> str:
     rows = []
     for event in events:
         for cell in _cells(results, event.scenario):
+            system = cell.system + (f", {OWN_DISKS}" if cell.network == OWN_DISKS else "")
             if (seen := cell.disruption) is None or cell.error:
-                rows.append([event.title, cell.system, "**failed**", *[""] * (len(header) - 3)])
+                rows.append([event.title, system, "**failed**", *[""] * (len(header) - 3)])
                 continue
             lost = seen.lost_transactions if cell.system == RAFTSQL else None
             times = seen.seconds, seen.read_pause, seen.write_pause, seen.slow_until
             figures = map(number, (*times, seen.errors, lost, cell.elections))
-            rows.append([event.title, cell.system, *figures])
+            rows.append([event.title, system, *figures])
     return table(header, rows, labels=2)
 
 
@@ -396,7 +444,7 @@ def charted(results: Results) -> dict[str, str]:
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
     **{f.__name__: f for f in (databases, isolation)},
-    **{f.__name__: f for f in (availability, pauses, migrations, disruptions)},
+    **{f.__name__: f for f in (availability, exceptions, pauses, migrations, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 

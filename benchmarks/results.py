@@ -13,6 +13,8 @@ ROOT = Path(__file__).parent.parent
 PUBLISHED = ROOT / "benchmarks" / "results.json"
 
 LOOPBACK, DELAYED = "loopback", "1 ms"
+OWN_DISKS = "own disks"
+"""In place of a network: loopback, with one rate-limited disk for each node."""
 MIN_SAMPLES_FOR_P99 = 100
 
 RAFTSQL = "raftsql"

@@ -163,7 +163,7 @@ class Runner:
             if cell.disruption is not None:
                 outcome = f"{cell.disruption}, elections={cell.elections}"
             print(
-                f"{minutes:2}:{seconds:02}  {cell.scenario:19} {cell.network:9}"
+                f"{minutes:2}:{seconds:02}  {cell.scenario:19} {cell.network:10}"
                 f"{cell.system:33} {outcome}",
                 flush=True,
             )

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import random
 import statistics
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
+from benchmarks import plan
 from benchmarks.results import RAFTSQL, Disruption
 from benchmarks.systems.base import Client, Endpoint, System, Table
 
@@ -19,6 +22,12 @@ TABLE = Table("application", fields=1)
 
 THINK_SECONDS = 0.02
 """The time between two operations of a client."""
+
+RANDOM_ROWS, RANDOM_SECONDS = 25, 0.05
+"""The rows that the random writer updates at once, and its interval: 500 rows per second."""
+
+CHANGE_ROWS = f"UPDATE {plan.BIG_TABLE.name} SET field0 = substr(field0, 2) || substr(field0, 1, 1)"
+"""A statement that changes the large table's rows, but not their size."""
 
 PEER_TIMEOUT_SECONDS = 1.5
 """The time after which a client of rqlite or etcd gives up a request, and tries the next node."""
@@ -42,7 +51,10 @@ class _Worker:
         endpoint: Endpoint,
         operation: Callable[[Client], object],
         stop: threading.Event,
+        interval: float,
     ) -> None:
+        """Operations begin `interval` seconds apart, or after `THINK_SECONDS` if that is 0."""
+        self._interval = interval
         self.calls: list[_Call] = []
         self._system, self._endpoint = system, endpoint
         self._operation, self._stop = operation, stop
@@ -53,11 +65,15 @@ class _Worker:
         """raftsql's driver fails over by itself. Other clients use the next node after an error."""
         while not self._stop.is_set():
             with closing(self._system.connect(self._endpoint)) as client:
-                while not self._stop.wait(THINK_SECONDS):
+                while not self._stop.wait(self._think_seconds()):
                     if not self._call(client) and self._system.name != RAFTSQL:
                         break
             first, *others = self._endpoint.ports
             self._endpoint = replace(self._endpoint, ports=(*others, first))
+
+    def _think_seconds(self) -> float:
+        latest = self.calls[-1].start if self.calls else 0.0
+        return latest + self._interval - time.monotonic() if self._interval else THINK_SECONDS
 
     def _call(self, client: Client) -> bool:
         start, error = time.monotonic(), ""
@@ -91,21 +107,30 @@ def _transaction(client: Client) -> None:
         raise
 
 
+def _update_random_rows(records: int, client: Client) -> None:
+    keys = random.choices(range(records), k=RANDOM_ROWS)
+    client.execute(f"{CHANGE_ROWS} WHERE id IN ({', '.join('?' * len(keys))})", *keys)
+
+
 class Application:
     """A reader, an autocommit writer and, for raftsql, a client with interactive transactions."""
 
-    def __init__(self, system: System, endpoint: Endpoint) -> None:
+    def __init__(self, system: System, endpoint: Endpoint, records: int) -> None:
+        """Start the clients. A further one updates random rows among the first `records`."""
         leader, *followers = endpoint.ports
         endpoint = replace(endpoint, ports=(*followers, leader), timeout=PEER_TIMEOUT_SECONDS)
         self._stop = threading.Event()
 
-        def start(operation: Callable[[Client], object]) -> _Worker:
-            return _Worker(system, endpoint, operation, self._stop)
+        def start(operation: Callable[[Client], object], interval: float = 0.0) -> _Worker:
+            return _Worker(system, endpoint, operation, self._stop, interval)
 
         self._reader = start(lambda client: client.read(TABLE, 1))
         self._writer = start(lambda client: client.update(TABLE, 1, [str(time.time())]))
         self._transactions = [start(_transaction)] if system.name == RAFTSQL else []
-        self._workers = [self._reader, self._writer, *self._transactions]
+        self._autocommit = [self._writer]
+        if records:
+            self._autocommit.append(start(partial(_update_random_rows, records), RANDOM_SECONDS))
+        self._workers = [self._reader, *self._autocommit, *self._transactions]
 
     def is_served_since(self, start: float) -> bool:
         """Return whether every client has completed an operation that began after `start`."""
@@ -123,13 +148,14 @@ class Application:
         """
         for error in {error for worker in self._workers for error in worker.errors(start)}:
             print(f"    A client saw {error}", flush=True)
-        writers = [self._writer, *self._transactions]
+        writers = [*self._autocommit, *self._transactions]
+        failed_writes = sum(len(worker.errors(writes_start)) for worker in self._autocommit)
         return Disruption(
             seconds=round(end - start, 1),
             read_pause=self._reader.pause(start, end),
             write_pause=max(worker.pause(writes_start, end) for worker in writers),
             slow_until=round(_end_of_slowness(self._writer.calls, start, end) - start, 1),
-            errors=len(self._reader.errors(start) + self._writer.errors(writes_start)),
+            errors=len(self._reader.errors(start)) + failed_writes,
             lost_transactions=sum(len(each.errors(writes_start)) for each in self._transactions),
         )
 

@@ -1,6 +1,7 @@
 """The faults and routine operations, in the order in which they run and are published.
 
-Disk faults are injected with strace, which can delay the system calls of any program.
+Disk faults are injected with strace, which can delay the system calls of any program. Network
+faults need `hosts`.
 """
 
 from __future__ import annotations
@@ -9,19 +10,21 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
 from benchmarks import plan
+from benchmarks.availability import disks
+from benchmarks.availability.application import CHANGE_ROWS, Application
 from benchmarks.availability.migrations import MIGRATIONS
 from benchmarks.availability.operators import LONG_SECONDS
-from benchmarks.availability.site import Site
+from benchmarks.availability.site import DATABASE_MB, Site
 from benchmarks.results import RAFTSQL, RQLITE, Cell
-from benchmarks.systems.base import wait_for
+from benchmarks.systems import raftsql
+from benchmarks.systems.base import output_of, wait_for
+from raftsql.server.node import VERIFY_POLL_SECONDS
 
-LONG_KEY = "substr(field0, 1, 700)"
-"""The key of an index of 0.8 GB. A whole value would need an overflow page for each row."""
 SYNCS = "fsync,fdatasync"
 WRITES = f"{SYNCS},pwrite64"
 
@@ -33,6 +36,11 @@ class Event:
     run: Callable[[Site], None]
     """Causes the event inside `Site.watch`, and leaves a healthy cluster."""
     systems: Sequence[str] = plan.FAILOVER
+    """The systems that are compared in this event, on one shared disk."""
+    megabytes: int = DATABASE_MB
+    """The size to which the database grows before the event."""
+    exception: str = ""
+    """Why the promise of two seconds doesn't cover this event."""
 
     @property
     def scenario(self) -> str:
@@ -40,8 +48,8 @@ class Event:
 
     def measure(self, site: Site, cell: Cell) -> None:
         site.cell = cell
-        if self.run is not _bulk_load:
-            site.load()
+        with site.preparing():
+            site.load(self.megabytes)
         self.run(site)
 
 
@@ -75,30 +83,105 @@ def _delay_disks(site: Site, *, which: slice, calls: str, seconds: float, turns:
             raise RuntimeError("strace could not attach to a node; it may need root")
 
 
+def _lose_packets(site: Site, *, turns: float, **loss: int) -> None:
+    leader = site.nodes()[0]
+    with site.counting_elections(), ExitStack() as healing, site.watch():
+        healing.enter_context(site.cluster.losing_packets(leader, **loss))
+        site.wait(turns)
+
+
+def _starve(site: Site) -> None:
+    process = site.cluster.processes[site.nodes()[0]]
+    with site.counting_elections(), site.watch():
+        for _ in range(round(5 * site.turn_seconds / 0.5)):
+            process.send_signal(signal.SIGSTOP)
+            time.sleep(0.49)
+            process.send_signal(signal.SIGCONT)
+            time.sleep(0.01)
+
+
+def _abandon_write_lock(site: Site) -> None:
+    with closing(site.operator.connect()) as client, site.watch() as application:
+        client.execute("BEGIN IMMEDIATE")
+        client.execute(f"{CHANGE_ROWS} WHERE id = 0")
+        _wait_until_served(application)
+
+
+def _wait_until_served(application: Application) -> None:
+    with suppress(TimeoutError):
+        wait_for(partial(application.is_served_since, time.monotonic()), "the clients")
+
+
 def _routine(operation: Callable[[Site], object]) -> Callable[[Site], None]:
     def run(site: Site) -> None:
         with site.counting_elections(), site.watch():
             operation(site)
+            site.settle()
 
     return run
 
 
-_bulk_load = _routine(Site.load)
+def _verify(site: Site) -> None:
+    """Make the hourly verification begin now. `raftsql verify` would not be throttled."""
+    port = site.cluster.endpoint().ports[0]
+    before = site.cluster.status(port).get("last_verify")
+    with site.cluster.configured(verify_interval_seconds=1):
+        time.sleep(3 * VERIFY_POLL_SECONDS)
+
+    def has_finished() -> bool:
+        return site.cluster.status(port).get("last_verify") != before
+
+    wait_for(has_finished, "the verification", LONG_SECONDS, interval=0.5)
 
 
-def _stop_after_long_write(site: Site) -> None:
-    """Writers wait for the write itself, so their pause counts from its end."""
+def _update(site: Site, megabytes: int) -> str:
+    return f"{CHANGE_ROWS} WHERE id < {site.records_in(megabytes)}"
+
+
+def _index(megabytes: int) -> str:
+    """The key is only a part of the value, which would need an overflow page for each row."""
+    key = f"substr(field0, 1, {megabytes * 7 // 8})"
+    return f"CREATE INDEX long_write ON {plan.BIG_TABLE.name} ({key})"
+
+
+def _drop_index(site: Site) -> None:
+    with site.preparing():
+        site.operator.execute("DROP INDEX IF EXISTS long_write")
+
+
+def _after(site: Site, statement: str) -> None:
+    with site.counting_elections(), site.watch():
+        site.operator.execute(statement)
+        site.statement_returned()
+        site.settle()
+    _drop_index(site)
+
+
+def _migrate_on_deep_queue(site: Site) -> None:
+    def migrate(site: Site) -> None:
+        with closing(site.operator.connect()) as client:
+            for statement in "BEGIN", _update(site, 800), _index(400), "COMMIT":
+                client.execute(statement)
+
+    with ExitStack() as healing:
+        for disk in site.cluster.disks.values():
+            disk.set_queue(disks.DEEP)
+            healing.callback(disk.set_queue, disks.ORDINARY)
+        _routine(migrate)(site)
+    _drop_index(site)
+
+
+def _signal_after_long_write(site: Site, number: signal.Signals) -> None:
     leader = site.nodes()[0]
     with site.watch() as application:
-        site.operator.execute(f"CREATE INDEX long_write ON {plan.BIG_TABLE.name} ({LONG_KEY})")
-        site.cell.baseline_seconds = round(time.monotonic() - site.writes_start, 1)
-        site.writes_start = time.monotonic()
-        site.cluster.processes[leader].terminate()
+        site.operator.execute(_index(800))
+        site.statement_returned()
+        site.cluster.processes[leader].send_signal(number)
         site.cluster.processes[leader].wait(LONG_SECONDS)
-        with suppress(TimeoutError):
-            wait_for(partial(application.is_served_since, time.monotonic()), "a new leader")
-    site.restart(leader)
-    site.operator.execute("DROP INDEX long_write")
+        _wait_until_served(application)
+    with site.preparing():
+        site.restart(leader)
+    _drop_index(site)
 
 
 def _rolling_restart(site: Site) -> None:
@@ -109,13 +192,34 @@ def _rolling_restart(site: Site) -> None:
 
 def _back_up(site: Site) -> None:
     path = site.cluster.directory / "backup.db"
+    path.unlink(missing_ok=True)
     site.operator.back_up(path)
-    path.unlink()
 
 
+def _restore(site: Site) -> None:
+    path, url = site.cluster.directory / "backup.db", raftsql.url_of(*site.cluster.ports)
+    if not path.exists():
+        with site.preparing():
+            _back_up(site)
+    _routine(lambda _: output_of(*raftsql.PROGRAM, "restore", path, "--yes", "--url", url))(site)
+
+
+def _add_node_by_snapshot(site: Site) -> None:
+    cluster = site.cluster
+    with site.preparing(), cluster.configured(log_tail_entries=1):
+        for port in cluster.ports:  # The new node would otherwise replay the log.
+            output_of(*raftsql.PROGRAM, "snapshot", "--url", raftsql.url_of(port))
+    _add_node(site)
+    log = cluster.directory / f"node{len(cluster.ports) - 1}.log"
+    if "installed a snapshot" not in log.read_text():
+        raise RuntimeError("the new node has not received a snapshot")
+
+
+_add_node = _routine(lambda site: site.operator.add_node())
 _LEADER, _FOLLOWER, _ALL = slice(1), slice(1, 2), slice(None)
 _hang = partial(_delay_disks, calls=WRITES, seconds=LONG_SECONDS, turns=3)
 _slow = partial(_delay_disks, calls=SYNCS, seconds=1, turns=5)
+_OwnDisksEvent = partial(Event, systems=())
 
 MIGRATION_EVENTS = [
     Event(f"django-{each.name}", f"Django: {each.title}", each.run, (RAFTSQL,))
@@ -123,22 +227,51 @@ MIGRATION_EVENTS = [
 ]
 
 EVENTS = [
-    Event("load", "Loading the data", _bulk_load),
+    # The database only grows, so the smaller sizes come first.
+    _OwnDisksEvent("verify", "The hourly verification, at 300 MB", _routine(_verify),
+                   megabytes=300),
+    Event("load", "Loading the data", _routine(Site.load), megabytes=0),
     Event("kill", "The leader is killed", _kill),
     Event("freeze", "The leader is frozen", _freeze),
+    _OwnDisksEvent("vanish", "The leader's host vanishes", partial(_lose_packets, turns=2)),
     Event("leader-hang", "The leader's disk hangs", partial(_hang, which=_LEADER)),
     Event("leader-200ms", "The leader's syncs take 0.2 s",
           partial(_slow, which=_LEADER, seconds=0.2)),
-    Event("leader-1s", "The leader's syncs take 1 s", partial(_slow, which=_LEADER)),
+    Event("leader-1s", "The leader's syncs take 1 s", partial(_slow, which=_LEADER),
+          exception="Until the handover, a transaction can wait for two syncs."),
     Event("follower-hang", "A follower's disk hangs", partial(_hang, which=_FOLLOWER, turns=2)),
     Event("follower-1s", "A follower's syncs take 1 s", partial(_slow, which=_FOLLOWER, turns=2)),
-    Event("all-1s", "All nodes' syncs take 1 s", partial(_slow, which=_ALL)),
+    Event("all-1s", "All nodes' syncs take 1 s", partial(_slow, which=_ALL),
+          exception="No majority is healthy. The leader stays."),
+    _OwnDisksEvent("holder", "The holder of the write lock is dead", _abandon_write_lock,
+                   exception="The leader waits for the idle timeout."),
+    _OwnDisksEvent("starve", "The leader runs for 10 ms in every 500", _starve,
+                   exception="A starved leader stays while its heartbeats get through."),
+    _OwnDisksEvent("loss", "The leader loses 20% of its packets",
+                   partial(_lose_packets, turns=5, percent=20),
+                   exception="TCP waits longer after each loss."),
+    _OwnDisksEvent("silent", "The leader is silent, but only to clients",
+                   partial(_lose_packets, turns=3, only_clients=True),
+                   exception="Without an election, the driver waits 3 s for a silent node."),
     Event("restart", "A rolling restart", _routine(_rolling_restart)),
+    _OwnDisksEvent("update", "After an `UPDATE` of 0.5 GB",
+                   lambda site: _after(site, _update(site, 500))),
+    _OwnDisksEvent("index", "After `CREATE INDEX` of 0.5 GB",
+                   lambda site: _after(site, _index(500))),
     Event("backup", "A backup", _routine(_back_up)),
-    Event("stop", "The leader is stopped after `CREATE INDEX`", _stop_after_long_write,
-          (RAFTSQL, RQLITE)),
+    _OwnDisksEvent("restore", "A restore", _restore),
+    _OwnDisksEvent("migration", "A migration of 0.8 GB, on disks with deep queues",
+                   _migrate_on_deep_queue,
+                   exception="A large write holds the write lock until it ends."),
+    Event("stop", "The leader is stopped after `CREATE INDEX`",
+          partial(_signal_after_long_write, number=signal.SIGTERM), (RAFTSQL, RQLITE),
+          exception="Reads wait for the COMMIT, and the successor has a checkpoint to finish."),
+    _OwnDisksEvent("crash", "The leader is killed after `CREATE INDEX`",
+                   partial(_signal_after_long_write, number=signal.SIGKILL),
+                   exception="No node can serve until a follower has replayed the write."),
     Event("vacuum", "`VACUUM`, or etcd's `defrag`", _routine(lambda site: site.operator.vacuum())),
     *MIGRATION_EVENTS,
-    # This event must be the last, because it leaves four nodes.
-    Event("join", "Adding a node", _routine(lambda site: site.operator.add_node())),
+    # These events must be the last, because each leaves another node.
+    Event("join", "Adding a node", _add_node),
+    _OwnDisksEvent("snapshot", "Adding a node by snapshot", _add_node_by_snapshot),
 ]  # fmt: skip

@@ -20,9 +20,7 @@ from django.db.models.functions import Left
 
 from benchmarks import plan
 from benchmarks.availability.application import TABLE
-from benchmarks.availability.operators import LONG_SECONDS
 from benchmarks.availability.site import Site
-from benchmarks.systems.base import wait_for
 
 _APP = "bench"
 _ID = "id", models.AutoField(primary_key=True)
@@ -53,17 +51,17 @@ class Migration:
 
         with closing(site.operator.connect()) as client, closing(use_database(client)) as database:
             state = _apply(database.schema_editor(), ProjectState(), [_EXISTING, *self.before])
-            _wait_for_replay(site)
+            site.wait_for_replay()
             if self.has_baseline:
                 editor = database.schema_editor(collect_sql=True)
                 _apply(editor, state, [self.operation])
                 site.cell.baseline_seconds = _time_sqlite(site, editor.collected_sql)
                 print(f"    SQLite takes {site.cell.baseline_seconds} s", flush=True)
-            with site.counting_elections(), site.watch():
+            with site.counting_elections(), site.watch(random_rows=False):
                 state = _apply(database.schema_editor(), state, [self.operation])
-                _wait_for_replay(site)
+                site.wait_for_replay()
             _apply(database.schema_editor(), state, self.after)
-            _wait_for_replay(site)
+            site.wait_for_replay()
 
 
 def _apply(editor: Any, state: Any, operations: Sequence[Any]) -> Any:
@@ -71,16 +69,6 @@ def _apply(editor: Any, state: Any, operations: Sequence[Any]) -> Any:
     migration.operations = operations
     with editor:
         return migration.apply(state.clone(), editor)
-
-
-def _wait_for_replay(site: Site) -> None:
-    """Wait until every node has applied what the leader has. Followers begin only after it."""
-
-    def applied() -> list[int]:
-        return [int(site.cluster.status(port)["applied_index"]) for port in site.cluster.ports]
-
-    target = max(applied())
-    wait_for(lambda: min(applied()) >= target, "the replay", LONG_SECONDS, interval=0.2)
 
 
 def _time_sqlite(site: Site, statements: Sequence[str]) -> float:

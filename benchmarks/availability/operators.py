@@ -36,16 +36,15 @@ class Operator(ABC):
         with closing(self.connect()) as client:
             client.execute(sql)
 
-    def load(self, records: int) -> None:
-        """Fill the large table. The order of its values differs from the order of its keys."""
+    def load(self, keys: range) -> None:
+        """Add to the large table. The order of its values differs from the order of its keys."""
         table, padding = plan.BIG_TABLE, plan.BIG_RECORD_BYTES - 10
         with closing(self.connect()) as client:
-            client.create(table)
-            for first in range(0, records, _ROWS_PER_STATEMENT):
+            for first in keys[::_ROWS_PER_STATEMENT]:
                 client.execute(
                     f"INSERT INTO {table.name} WITH RECURSIVE n (i) AS (SELECT {first} UNION ALL"
-                    f" SELECT i + 1 FROM n LIMIT {min(records - first, _ROWS_PER_STATEMENT)})"
-                    f" SELECT i, printf('%d%.{padding}c', i * 7919 % {records}, 'x') FROM n"
+                    f" SELECT i + 1 FROM n LIMIT {min(keys.stop - first, _ROWS_PER_STATEMENT)})"
+                    f" SELECT i, printf('%d%.{padding}c', i * 7919 % {keys.stop}, 'x') FROM n"
                 )
 
     def vacuum(self) -> None:
@@ -120,12 +119,12 @@ class Etcd(Operator):
         timeout = f"--command-timeout={LONG_SECONDS:.0f}s"
         output_of("etcdctl", f"--endpoints={HOST}:{port}", timeout, *arguments)
 
-    def load(self, records: int) -> None:
+    def load(self, keys: range) -> None:
         value = "x" * plan.BIG_RECORD_BYTES
         with closing(self.connect()) as client:
-            for first in range(0, records, 1000):
-                keys = range(first, min(first + 1000, records))
-                client.load(plan.BIG_TABLE.name, [(key, value) for key in keys])
+            for first in keys[::1000]:
+                part = range(first, min(first + 1000, keys.stop))
+                client.load(plan.BIG_TABLE.name, [(key, value) for key in part])
 
     def vacuum(self) -> None:
         for port in reversed(self.cluster.endpoint().ports):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 
 from benchmarks import plan
 from benchmarks.availability.application import TABLE, Application
+from benchmarks.availability.hosts import Hosts
 from benchmarks.availability.operators import LONG_SECONDS, Operator
 from benchmarks.results import Cell
 from benchmarks.systems.base import wait_for
 
 DATABASE_MB = 1050
+SETTLED_WAL_BYTES = 8 << 20
 
 
 class Site:
@@ -25,32 +27,65 @@ class Site:
     def __init__(self, operator: Operator, turn_seconds: float, shrink: int) -> None:
         self.operator, self.cluster = operator, operator.cluster
         self.turn_seconds, self.shrink = turn_seconds, shrink
-        self.is_loaded = False
+        self.has_own_disks = isinstance(self.cluster, Hosts)
+        self.records = 0
+        """The number of rows in the large table."""
         self.writes_start = 0.0
         """The time from which the current measurement counts writes. An event may move it."""
         with closing(operator.connect()) as client:
             client.create(TABLE)
+            client.create(plan.BIG_TABLE)
             client.load(TABLE.name, [(1, ""), (2, "")])
 
-    def load(self) -> None:
-        """Fill the large table, unless that has been done."""
-        if not self.is_loaded:
-            self.is_loaded = True
-            self.operator.load(plan.big_records(DATABASE_MB, self.shrink))
+    def records_in(self, megabytes: int) -> int:
+        return plan.big_records(megabytes, self.shrink)
+
+    def load(self, megabytes: int = DATABASE_MB) -> None:
+        """Grow the large table to a size, unless it has that size."""
+        first, self.records = self.records, max(self.records, self.records_in(megabytes))
+        self.operator.load(range(first, self.records))
+
+    @contextmanager
+    def preparing(self) -> Iterator[None]:
+        """Run work that is not measured as fast as possible, and wait for its aftermath."""
+        with self.cluster.unlimited() if self.has_own_disks else nullcontext():
+            yield
+            self.settle()
 
     def nodes(self) -> list[int]:
         """Wait until every node is ready, and return the leader followed by the other nodes."""
         wait_for(self.cluster.find_leader, "all nodes to be ready", LONG_SECONDS, interval=0.2)
         return [self.cluster.ports.index(port) for port in self.cluster.endpoint().ports]
 
+    def _of_all_nodes(self, field: str) -> list[int]:
+        return [int(self.cluster.status(port)[field]) for port in self.cluster.ports]
+
+    def wait_for_replay(self) -> None:
+        """Wait until each raftsql node has applied what the leader has. Followers begin later."""
+        applied = partial(self._of_all_nodes, "applied_index")
+        target = max(wait_for(applied, "the status of all nodes"))
+        wait_for(lambda: min(applied()) >= target, "the replay", LONG_SECONDS, interval=0.2)
+
+    def settle(self) -> None:
+        """Wait until nodes with their own disks have replayed and checkpointed the large writes."""
+        if self.has_own_disks:
+            self.wait_for_replay()
+            sizes = partial(self._of_all_nodes, "wal_bytes")
+            wait_for(lambda: max(sizes()) < SETTLED_WAL_BYTES, "checkpoints", LONG_SECONDS, 0.2)
+
     def wait(self, turns: float) -> None:
         time.sleep(turns * self.turn_seconds)
 
     @contextmanager
-    def watch(self) -> Iterator[Application]:
-        """Run the application during a `with` block, and record in `cell` what it has seen."""
+    def watch(self, *, random_rows: bool = True) -> Iterator[Application]:
+        """Run the application during a `with` block, and record in `cell` what it has seen.
+
+        If the nodes have their own disks, it also updates `random_rows` of the large table.
+        """
         self.nodes()
-        with closing(Application(self.operator.system, self.cluster.endpoint())) as application:
+        records = self.records if random_rows and self.has_own_disks else 0
+        application = Application(self.operator.system, self.cluster.endpoint(), records)
+        with closing(application):
             wait_for(partial(application.is_served_since, 0), "the application to start")
             start = self.writes_start = time.monotonic()
             yield application
@@ -59,6 +94,11 @@ class Site:
                 start, time.monotonic(), self.writes_start
             )
             self.cell.values = [self.cell.disruption.write_pause]
+
+    def statement_returned(self) -> None:
+        """Count writes only from now, because they had to wait for the event's own statement."""
+        self.cell.baseline_seconds = round(time.monotonic() - self.writes_start, 1)
+        self.writes_start = time.monotonic()
 
     @contextmanager
     def counting_elections(self) -> Iterator[None]:

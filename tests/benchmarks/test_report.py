@@ -11,12 +11,14 @@ from benchmarks.results import (
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
+    OWN_DISKS,
     PUBLISHED,
     RAFTSQL,
     ROOT,
     RQLITE,
     RQLITE_RAW,
     Cell,
+    Disruption,
     Results,
 )
 
@@ -31,6 +33,20 @@ def cell(scenario: str, system: str, *values: float, **fields: str) -> Cell:
 def test_page_is_up_to_date(page: str) -> None:
     expected = report.render(page, Results.load(PUBLISHED))
     assert (ROOT / page).read_text() == expected, "run `make bench-docs`"
+
+
+def test_own_disks_replace_shared_disk_except_in_the_comparison() -> None:
+    def vacuum(setup: str, run: str, pause: float) -> Cell:
+        seen = Disruption(9, 0.1, pause, 0, 0, 0)
+        return Cell("availability-vacuum", setup, RAFTSQL, run, disruption=seen)
+
+    cells = [vacuum(LOOPBACK, "old", 0.5), vacuum(OWN_DISKS, "new", 2.5)]
+    results = Results({"old": {"Commit": "aaa"}, "new": {"Commit": "bbb"}}, cells)
+    latest, comparison = report.availability(results), report.pauses(results)
+    assert "| own | 0.1 | **2.5** | 0 |" in latest
+    assert "| 0.1 / 0.5 / 0 |" in comparison
+    assert ("aaa" in latest, "bbb" in latest) == (False, True)
+    assert ("aaa" in comparison, "bbb" in comparison) == (True, False)
 
 
 def test_summary_shows_one_network_with_failures_and_faster_rqlite_client() -> None:

@@ -1,0 +1,237 @@
+"""A model of a cloud volume: a real file system on a block device with limited MB/s and IOPS.
+
+    ext4 -> a loop device -> a FUSE file that delays each request -> an image in memory
+
+The limit is below the page cache and the block queue, so it also covers the kernel's writeback and
+the file system's journal. The device has no write cache and no base latency, and can lose power.
+Creating one needs root, and a private mount namespace (see `hosts.isolate`).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import multiprocessing
+import os
+import struct
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.systems.base import output_of, wait_for
+
+BYTES_PER_SECOND, IOPS = 125_000_000, 3_000
+IMAGE_BYTES = 16 << 30
+CREDIT_SECONDS = 0.02
+"""The time that a disk may make up for after its process was delayed."""
+
+_LOOP_CTL_ADD, _LOOP_CTL_REMOVE = 0x4C80, 0x4C81
+_PUNCH_HOLE = 3
+
+libc = ctypes.CDLL(None, use_errno=True)
+libc.fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
+
+
+class Queue(NamedTuple):
+    """How much the kernel lets pile up in front of a disk, whose queue holds 128 requests."""
+
+    request_kib: int
+    is_throttled: bool
+    """Whether the kernel keeps its writeback from filling the queue."""
+    dirty_bytes: int
+    """The limit for unwritten data, or 0 for the system's limit."""
+
+
+ORDINARY = Queue(256, is_throttled=True, dirty_bytes=0)
+DEEP = Queue(1280, is_throttled=False, dirty_bytes=400_000_000)
+"""A queue that holds 1.3 s of data, on a host with about 2 GB of memory."""
+
+
+class _State(ctypes.Structure):
+    """The memory that a `Disk` shares with its server process."""
+
+    _fields_ = [
+        ("speed", ctypes.c_double),  # A factor for both rates, or 0 for no limit.
+        ("has_power", ctypes.c_bool),
+        ("written_bytes", ctypes.c_int64),
+    ]
+
+
+class Disk:
+    """An empty file system at `path`, without limits until `limit` is called."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._state = multiprocessing.RawValue(_State, 0, True, 0)
+        path.mkdir()
+        with ExitStack() as undo:
+            self._device = self._attach(undo, self._serve_file(undo))
+            eager = "lazy_itable_init=0,lazy_journal_init=0"
+            output_of("mkfs.ext4", "-q", "-E", eager, "-N", "4096", self._device)
+            self._set("queue/scheduler", "none")
+            self._set("queue/write_cache", "write through")
+            self._set("queue/rotational", 0)
+            self._set("queue/nr_requests", 128)
+            self.set_queue(ORDINARY)
+            output_of("mount", self._device, path)
+            undo.callback(self._unmount)
+            (path / "lost+found").rmdir()
+            self.close = undo.pop_all().close
+
+    def _serve_file(self, undo: ExitStack) -> str:
+        path = undo.enter_context(tempfile.NamedTemporaryFile()).name  # noqa: SIM115
+        with open("/dev/fuse", "r+b", buffering=0) as fuse:
+            options = f"fd={fuse.fileno()},rootmode=100000,user_id=0,group_id=0"
+            if libc.mount(b"disk", path.encode(), b"fuse", 0, options.encode()):
+                raise OSError(ctypes.get_errno(), "cannot mount a FUSE file")
+            server = _Server(fuse.fileno(), self._state)
+            process = multiprocessing.get_context("fork").Process(target=server.run, daemon=True)
+            process.start()
+        undo.callback(process.join)
+        undo.callback(process.kill)
+        undo.callback(output_of, "umount", "--lazy", path)
+        return path
+
+    def _attach(self, undo: ExitStack, file: str) -> Path:
+        """Create a new loop device, so that its settings disappear with it."""
+        control = undo.enter_context(open("/dev/loop-control", "rb"))  # noqa: SIM115
+        number = fcntl.ioctl(control, _LOOP_CTL_ADD, -1)
+
+        def remove() -> bool:
+            return fcntl.ioctl(control, _LOOP_CTL_REMOVE, number) >= 0
+
+        undo.callback(wait_for, remove, "the loop device to be released")
+        device = Path(f"/dev/loop{number}")
+        output_of("losetup", device, file)
+        undo.callback(output_of, "losetup", "--detach", device)
+        return device
+
+    def _set(self, name: str, value: object) -> None:
+        Path("/sys/block", self._device.name, name).write_text(str(value))
+
+    def set_queue(self, queue: Queue) -> None:
+        self._set("queue/max_sectors_kb", queue.request_kib)
+        self._set("queue/wbt_lat_usec", 2000 if queue.is_throttled else 0)
+        self._set("bdi/strict_limit", int(bool(queue.dirty_bytes)))
+        if queue.dirty_bytes:
+            self._set("bdi/max_bytes", queue.dirty_bytes)
+        else:
+            self._set("bdi/max_ratio", 100)
+
+    def limit(self, speed: float) -> None:
+        """Limit the disk to a multiple of `BYTES_PER_SECOND` and `IOPS`, or not at all for 0."""
+        self._state.speed = speed
+
+    @property
+    def written_bytes(self) -> int:
+        return self._state.written_bytes
+
+    def trim(self) -> None:
+        """Write all dirty pages, and release the memory of deleted files."""
+        output_of("sync", "--file-system", self.path)
+        output_of("fstrim", self.path)
+
+    def cut_power(self) -> None:
+        """Lose all further writes. Kill the disk's users first, because their syncs succeed."""
+        self._state.has_power = False
+
+    def restore_power(self) -> None:
+        """Mount what had reached the disk before `cut_power`."""
+        self._unmount()
+        output_of("blockdev", "--flushbufs", self._device)
+        self._state.has_power = True
+        output_of("mount", self._device, self.path)
+
+    def _unmount(self) -> None:
+        self.cut_power()
+        wait_for(lambda: not output_of("umount", self.path), f"the users of {self.path} to exit")
+
+
+class _Opcode(IntEnum):
+    """The requests in <linux/fuse.h> that a file behind a loop device receives."""
+
+    FORGET = 2
+    GETATTR = 3
+    OPEN = 14
+    READ = 15
+    WRITE = 16
+    STATFS = 17
+    RELEASE = 18
+    FSYNC = 20
+    FLUSH = 25
+    INIT = 26
+    INTERRUPT = 36
+    BATCH_FORGET = 42
+    FALLOCATE = 43
+
+
+_MAX_WRITE_BYTES = 1 << 20
+_BIG_WRITES, _MAX_PAGES, _DIRECT_IO = 1 << 5, 1 << 22, 1
+
+_FIXED_REPLIES = {
+    _Opcode.INIT: struct.pack(
+        "IIIIHHIIH34x", 7, 31, 0, _BIG_WRITES | _MAX_PAGES, 16, 12, _MAX_WRITE_BYTES, 1, 256
+    ),
+    _Opcode.GETATTR: struct.pack(
+        "Q8xQQQ36xII12xI4x", 3600, 1, IMAGE_BYTES, IMAGE_BYTES // 512, 0o100600, 1, 4096
+    ),
+    _Opcode.OPEN: struct.pack("QI4x", 0, _DIRECT_IO),
+    _Opcode.STATFS: struct.pack("40xIII28x", 4096, 255, 4096),
+    **dict.fromkeys((_Opcode.RELEASE, _Opcode.FSYNC, _Opcode.FLUSH), b""),
+}
+"""The structures `fuse_init_out`, `fuse_attr_out`, `fuse_open_out` and `fuse_statfs_out`."""
+
+_UNANSWERED = _Opcode.FORGET, _Opcode.INTERRUPT, _Opcode.BATCH_FORGET
+_REQUEST, _REPLY = struct.Struct("4xIQ"), struct.Struct("IiQ")
+_OFFSET_AT, _DATA_AT = 48, 80
+
+
+class _Server:
+    """Serves one file, whose requests each take the time for their bytes or for one operation."""
+
+    def __init__(self, fuse: int, state: _State) -> None:
+        self._fuse, self._state = fuse, state
+        self._free_at = 0.0
+
+    def run(self) -> None:
+        os.setsid()  # The disk must outlast a Ctrl-C, so that it can be unmounted.
+        libc.prctl(1, 9)  # PR_SET_PDEATHSIG and SIGKILL: it must not outlast its parent.
+        self._image = os.memfd_create("disk")
+        os.ftruncate(self._image, IMAGE_BYTES)
+        request = memoryview(bytearray(2 * _MAX_WRITE_BYTES))
+        with suppress(OSError):  # The file was unmounted.
+            while os.readv(self._fuse, [request]):
+                opcode, unique = _REQUEST.unpack_from(request)
+                if opcode not in _UNANSWERED:
+                    reply = self._handle(opcode, request)
+                    error, body = (-errno.ENOSYS, b"") if reply is None else (0, reply)
+                    header = _REPLY.pack(_REPLY.size + len(body), error, unique)
+                    os.writev(self._fuse, [header, body])
+
+    def _handle(self, opcode: int, request: memoryview) -> bytes | None:
+        if opcode == _Opcode.FALLOCATE:  # A discard.
+            if self._state.has_power:
+                offset, size = struct.unpack_from("QQ", request, _OFFSET_AT)
+                libc.fallocate(self._image, _PUNCH_HOLE, offset, size)
+            return b""
+        if opcode not in (_Opcode.READ, _Opcode.WRITE):
+            return _FIXED_REPLIES.get(opcode)
+        offset, size = struct.unpack_from("QI", request, _OFFSET_AT)
+        self._delay(size)
+        if opcode == _Opcode.READ:
+            return os.pread(self._image, size, offset)
+        if self._state.has_power:
+            os.pwrite(self._image, request[_DATA_AT : _DATA_AT + size], offset)
+            self._state.written_bytes += size
+        return struct.pack("I4x", size)
+
+    def _delay(self, size: int) -> None:
+        if (speed := self._state.speed) and self._state.has_power:
+            now, seconds = time.monotonic(), max(size / BYTES_PER_SECOND, 1 / IOPS) / speed
+            self._free_at = max(self._free_at, now - CREDIT_SECONDS) + seconds
+            if self._free_at - now > 0.001:  # A shorter sleep would take too long.
+                time.sleep(self._free_at - now)
