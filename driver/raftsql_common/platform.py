@@ -290,6 +290,13 @@ if sys.platform != "win32":
         with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
             file.write("1000")
 
+    def written_bytes() -> int:
+        """Return how much this process has written to disks, including pages that are still dirty.
+
+        Only Linux counts bytes. On other systems, the result is too low.
+        """
+        return resource.getrusage(resource.RUSAGE_SELF).ru_oublock * 512
+
     def resident_bytes() -> int | None:
         """Return this process's resident memory in bytes, or None if there is no /proc."""
         try:

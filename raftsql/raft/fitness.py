@@ -7,19 +7,32 @@ derives one verdict from them, `Node.impairment`, which it reports in its heartb
 The verdict decides who leads (`Leader.successors`), when a node campaigns, whether a follower
 forwards reads, and whether the node is ready. Safety never depends on it.
 
-A disk is slow only in comparison, because a handover gains nothing if all disks are slow. A
-follower compares its saves with the leader's. A leader compares its saves with those of the
-majority that would commit entries without it.
+**A save counts against a disk only if neither the other nodes' saves nor the node's `OwnWork`
+explain its duration,** because a successor would fare no better in either case. A follower compares
+its saves with the leader's, and a leader with those of the majority that would commit entries
+without it. The disk is slow after one very slow save that counts, or after a few seconds of saves
+that count. It recovers after enough normal saves, even with spikes between them.
 """
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import Final
 
 from raftsql.raft.config import Config
 
 SLOW_DISK_RATIO: Final = 4
 """The factor by which a slow disk's saves take longer than the other nodes' saves."""
+
+
+class OwnWork(Enum):
+    """What a node demands of its disk, apart from the saves."""
+
+    NONE = auto()
+    SOME = auto()
+    """A statement, or a copy of the database. It explains any save that is not very slow."""
+    BULK = auto()
+    """A large write or checkpoint, which can fill the disk's queue. It explains all but a hang."""
 
 
 class LagMonitor:
@@ -72,16 +85,17 @@ class DiskMonitor:
         """The other nodes' figure. It falls gradually, because disks that stall together don't
         recover in the same instant."""
         self._slow_ms = self._normal_ms = 0
-        """The time for which the saves have been slow, or normal, without interruption."""
+        """How long saves have counted against the disk since the last normal one, and how long
+        they have been normal since the disk was last found slow."""
         self._now = now
 
-    def check(self, now: int, *, saving_ms: int, others_ms: int | None, is_busy: bool) -> None:
+    def check(self, now: int, *, saving_ms: int, others_ms: int | None, work: OwnWork) -> None:
         """Update the verdict.
 
         Args:
             saving_ms: The age of the save in flight, or 0.
             others_ms: The duration of the other nodes' saves, or None if that is unknown.
-            is_busy: Whether the node's own work, such as a backup, may be slowing its disk.
+            work: What else the node demands of its disk.
         """
         config, elapsed, self._now = self._config, now - self._now, now
         very_slow_ms = max(config.very_slow_save_ms, config.election_timeout_ms)
@@ -93,13 +107,13 @@ class DiskMonitor:
             return
         self._others_ms = max(others_ms or 0, min(self._others_ms, very_slow_ms) - elapsed)
         limit_ms = max(config.slow_save_ms, SLOW_DISK_RATIO * self._others_ms)
-        if saving_ms >= max(very_slow_ms, limit_ms):
-            self.is_slow = True
+        explained_ms = {OwnWork.SOME: very_slow_ms, OwnWork.BULK: config.hung_save_ms}.get(work, 0)
         if own_ms < limit_ms:
             self._slow_ms, self._normal_ms = 0, self._normal_ms + elapsed
             if self._normal_ms >= config.disk_recovery_ms:
                 self.is_slow = False
-        else:
-            self._slow_ms, self._normal_ms = self._slow_ms + (0 if is_busy else elapsed), 0
-            if self._slow_ms >= config.slow_disk_window_ms:
-                self.is_slow = True
+        elif own_ms >= explained_ms:
+            self._slow_ms += elapsed
+            is_very_slow = saving_ms >= max(very_slow_ms, limit_ms)
+            if is_very_slow or self._slow_ms >= config.slow_disk_window_ms:
+                self.is_slow, self._normal_ms = True, 0

@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raftsql.raft.config import Config
-from raftsql.raft.fitness import DiskMonitor, LagMonitor
+from raftsql.raft.fitness import DiskMonitor, LagMonitor, OwnWork
 from raftsql.raft.follower import Candidate, Follower
 from raftsql.raft.leader import Leader
 from raftsql.raft.log import Log
@@ -432,22 +432,22 @@ class Node:
         """Let this node campaign even if it is stuck, until it next hears from a leader."""
         self.is_needed = True
 
-    def check_fitness(self, now: int, *, is_busy: bool = False) -> None:
+    def check_fitness(self, now: int, *, work: OwnWork = OwnWork.NONE) -> None:
         """Update `impairment`. The caller must call this method periodically.
 
-        `is_busy` means that the caller is using the disk for other work. A disk can hang in that
-        work while there is nothing to save, so a busy node tests its disk with probes.
+        A disk can hang in the caller's other `work` while there is nothing to save, so a working
+        node tests its disk with probes.
         """
         self.now = now = max(self.now, now)
         config, disk, saves = self.config, self.disk, self.saves
         others_ms, was_late = self.role.others_disk_ms, self._lag.is_behind or disk.is_slow
         if self._lag.has_begun or self.leader != NO_NODE:  # Only a leader knows what is due.
             self._lag.check(now, applied=self.log.applied, due=self.role.due_index)
-        disk.check(now, saving_ms=saves.age_ms(now), others_ms=others_ms, is_busy=is_busy)
+        disk.check(now, saving_ms=saves.age_ms(now), others_ms=others_ms, work=work)
         # If the leader's disk is slow, the leader needs a current figure to compare it with.
         leader_ms = 0 if isinstance(self.role, Leader) else others_ms or 0
         saw_slow_save = max(disk.last_ms, leader_ms) >= config.slow_save_ms
-        needs_probe = is_busy or disk.is_slow or saw_slow_save
+        needs_probe = work is not OwnWork.NONE or disk.is_slow or saw_slow_save
         is_idle = saves.pending_save <= saves.done
         if needs_probe and is_idle and now - disk.saved_at >= config.probe_interval_ms:
             saves.probe()

@@ -44,6 +44,7 @@ from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.compaction import Checkpoints, LogCompaction
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot
+from raftsql.replica.files.own_work import OwnWorkMeter
 from raftsql.replica.files.stores import Stores, open_node
 from raftsql.replica.journal_writer import JournalWriter
 from raftsql.replica.maintenance import Periodic, WriteSessionExpiry
@@ -158,6 +159,7 @@ class ReplicaLoop:
             self.repair, replica, stores, database, self.installer, transport, wake=self.wake
         )
         self._watchdog = Watchdog(round(SWEEP_SECONDS * 1000))
+        self._own_work = OwnWorkMeter()
         self.session_expiry = WriteSessionExpiry(replica)
         self.sweep = Periodic(SWEEP_SECONDS, self._sweep)
         self.maintenance = Periodic(MAINTENANCE_SECONDS, self._maintain)
@@ -316,8 +318,13 @@ class ReplicaLoop:
 
     def _sweep(self) -> None:
         self.disk_space.refresh()
-        is_idle = self.database.is_idle and self.installer.jobs.is_idle
-        self.replica.expire(is_busy=not is_idle or self.checkpoints.is_copying_much)
+        work = self._own_work.sample(
+            is_writing=not self.database.is_idle,
+            is_checkpointing=not self.checkpoints.is_idle,
+            has_jobs=not self.installer.jobs.is_idle,
+            unsynced_bytes=self.checkpoints.unsynced_bytes,
+        )
+        self.replica.expire(work=work)
         self.repair.read_ahead()
         self.read_executor.expire()
         self.watches.expire(self.node.now)

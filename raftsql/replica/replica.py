@@ -16,6 +16,7 @@ from functools import partial
 from typing import Protocol
 
 from raftsql.engine.transactions.concurrent import ConcurrencyStats
+from raftsql.raft.fitness import OwnWork
 from raftsql.raft.membership import Change, InvalidMembershipChange
 from raftsql.raft.messages import NO_NODE, Entry, Envelope, NodeId, SnapshotMeta
 from raftsql.raft.node import Node
@@ -362,9 +363,9 @@ class Replica:
             self.changes.remove(change)
             change[2](LEADERSHIP_LOST)
 
-    def expire(self, *, is_busy: bool = False) -> None:
-        """Enforce the deadlines and limits. For `is_busy`, see `Node.check_fitness`."""
-        self.node.check_fitness(self.io.now_ms(), is_busy=is_busy)
+    def expire(self, *, work: OwnWork = OwnWork.NONE) -> None:
+        """Enforce the deadlines and limits. For `work`, see `Node.check_fitness`."""
+        self.node.check_fitness(self.io.now_ms(), work=work)
         now = self.node.now
         self.node.limit_memory()
         self.writes.expire(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.raft.config import Config
-from raftsql.raft.fitness import DiskMonitor, LagMonitor
+from raftsql.raft.fitness import DiskMonitor, LagMonitor, OwnWork
 from raftsql.raft.messages import Impairment, NodeId
 from raftsql.raft.ready import ProposalDropped
 from tests.raft.harness import Cluster, voters
@@ -74,7 +74,7 @@ def test_busy_leader_finds_hang_with_a_probe(hung: list[NodeId], hands_over: boo
     disks = dict.fromkeys(hung, HUNG_MS)
     run(cluster, 2_000, disks, writes=False)
     assert cluster.leader == 1
-    cluster.do(1, lambda node: node.check_fitness(node.now, is_busy=True))
+    cluster.do(1, lambda node: node.check_fitness(node.now, work=OwnWork.SOME))
     run(cluster, 1_500, disks, writes=False)
     assert (cluster.leader != 1) == hands_over
 
@@ -128,18 +128,39 @@ def test_node_that_starts_with_a_backlog_is_behind_at_once() -> None:
     assert not lag.is_behind
 
 
-def check_disk(disk: DiskMonitor, times: range, **measurements: int | bool) -> None:
+def check_disk(disk: DiskMonitor, times: range, **measurements: int | OwnWork) -> None:
     for now in times:
-        disk.check(now, **{"saving_ms": 0, "others_ms": 1, "is_busy": False, **measurements})
+        disk.check(now, **{"saving_ms": 0, "others_ms": 1, "work": OwnWork.NONE, **measurements})
 
 
 def test_own_heavy_work_does_not_make_disk_slow() -> None:
     disk = DiskMonitor(CONFIG, now=0)
     disk.last_ms = 500
-    check_disk(disk, range(0, 60_000, 100), is_busy=True)
+    check_disk(disk, range(0, 60_000, 100), work=OwnWork.SOME)
     assert not disk.is_slow
     check_disk(disk, range(60_000, 63_000, 100))
     assert disk.is_slow
+
+
+@pytest.mark.parametrize(
+    ("work", "slow_after_ms"),
+    [(OwnWork.NONE, 1_200), (OwnWork.SOME, 1_200), (OwnWork.BULK, CONFIG.hung_save_ms)],
+)
+def test_only_bulk_work_explains_a_very_slow_save(work: OwnWork, slow_after_ms: int) -> None:
+    disk = DiskMonitor(CONFIG, now=0)
+    for now in range(0, 6_000, 100):
+        disk.check(now, saving_ms=now, others_ms=1, work=work)
+        assert disk.is_slow == (now >= slow_after_ms)
+
+
+def test_disk_recovers_despite_short_spikes() -> None:
+    disk = DiskMonitor(CONFIG, now=0)
+    check_disk(disk, range(100, 101), saving_ms=1_500)
+    assert disk.is_slow
+    for start in range(200, 12_000, 4_000):
+        check_disk(disk, range(start, start + 200, 100), saving_ms=250)
+        check_disk(disk, range(start + 200, start + 4_000, 100))
+    assert not disk.is_slow
 
 
 def test_pause_of_the_process_does_not_make_disk_slow() -> None:

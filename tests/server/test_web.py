@@ -105,9 +105,11 @@ async def test_not_ready_while_leaderless_impaired_or_stopping(tmp_path: Path) -
         assert host.unready_reason() == host.failure() == ""
         node = loop_of(host).node
         node.disk.is_slow = True
-        assert "disk that is much slower" in host.unready_reason()
+        assert host.unready_reason() == "", "a leader that is serving is ready"
         assert 'raftsql_impaired{reason="slow_disk"} 1.0' in host.metrics()
-        node.disk.is_slow = False
+        node.disk.is_slow, node.disk.is_hung = False, True
+        assert "disk" in host.unready_reason()
+        node.disk.is_hung = False
         await host.transfer_leadership()
         assert host.unready_reason() == "the node is stopping"
 

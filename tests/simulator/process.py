@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from raftsql.raft.fitness import OwnWork
 from raftsql.raft.leader import Leader
 from raftsql.raft.log import Log
 from raftsql.raft.membership import Membership, majority
@@ -301,7 +302,9 @@ class Process:
     def _check_fitness(self) -> None:
         assert self.node is not None
         self._later(CHECK_US, self._check_fitness)
-        self.node.check_fitness(self.clock.now(), is_busy=self._working)
+        self.node.check_fitness(
+            self.clock.now(), work=OwnWork.SOME if self._working else OwnWork.NONE
+        )
 
     def _timer_fired(self, timer: int) -> None:
         if timer == self._timer:

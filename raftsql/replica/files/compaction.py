@@ -207,9 +207,13 @@ class Checkpoints:
         """Whether the next commit may begin a new WAL, and wait for the disk to sync its header."""
 
     @property
-    def is_copying_much(self) -> bool:
-        """Whether a checkpoint of a large write is in progress."""
-        return self._busy and self._stores.machine.wal_bytes > MAX_WAL_FILE_BYTES
+    def is_idle(self) -> bool:
+        return not self._busy
+
+    @property
+    def unsynced_bytes(self) -> int:
+        """The part of the WAL file that may be dirty, including an open transaction's pages."""
+        return wal_file_bytes(self._stores.database) - self._synced
 
     @property
     def copied_bytes(self) -> int:

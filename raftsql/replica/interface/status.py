@@ -229,6 +229,8 @@ def unready_reason(loop: ReplicaLoop, awaited: str) -> str:
         return "the node was removed from the cluster"
     if loop.repair.reason:
         return loop.repair.reason
+    if impairment is Impairment.SLOW_DISK and loop.replica.leads:
+        return ""  # The leader serves until it has handed over, and may be the only node that can.
     if impairment in (Impairment.HUNG_DISK, Impairment.SLOW_DISK):
         problem = describe_impairment(impairment)
         return f"the node {problem}; its latest save took {node.disk.save_ms} ms"

@@ -26,6 +26,7 @@ from raftsql.engine.files.vacuum import vacuum
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.engine.writes.chunks import is_chunk
+from raftsql.raft.fitness import OwnWork
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId, Position, SnapshotMeta
 from raftsql.raft.node import Node
@@ -216,7 +217,7 @@ class Process:
     def _sweep(self) -> None:
         assert self.replica is not None
         self._later(SWEEP_US, self._sweep)
-        self.replica.expire(is_busy=self._working)
+        self.replica.expire(work=OwnWork.SOME if self._working else OwnWork.NONE)
         self.repair.read_ahead()
         if not self.replica.leads and self.rng.random() < 0.2:
             self.replica.reads.refresh_commit_index()
