@@ -107,6 +107,10 @@ def _recover(
             print(f"  the restore file is missing; the node cannot continue without {missing}")
     others = [other for other in others if other.node_id in other.newest_membership().members]
     left_out = _describe_others(decode_catalog(database.metadata), others)
+    for each in (database, *others):
+        if each.outdated_reason:
+            name = "main" if each is database else each.cluster_id
+            print(f"  database {name} has stopped with this error: {each.outdated_reason}")
     print("  Acknowledged writes that are not in this log will be lost. If several nodes survived,")
     print("  recover the one whose log ends in the highest term, and then at the highest entry.")
     print("  Move the data directories of the other survivors aside.")

@@ -22,7 +22,7 @@ from raftsql.net.dialer import Dialer, UntrustedPeer
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
 from raftsql.storage.datadir import DataDir, Identity, check_free, is_data_dir
-from raftsql.storage.errors import DataDirError
+from raftsql.storage.errors import DataDirError, DataDirOutdated
 from raftsql.storage.files import CorruptMetadata, Files, read_metadata, write_metadata
 from raftsql_proto import peers_pb2 as wire
 
@@ -94,9 +94,13 @@ class Bootstrap:
                 identity=datadir.identity.unique,
             )
             await self._check_not_copied(datadir)
-            if not (settings.auto_replace and await self.was_removed()):
+            if settings.auto_replace and await self.was_removed():
+                self._move_aside(datadir)
+            elif reason := datadir.read_outdated_marker():
+                datadir.close()
+                raise DataDirOutdated(datadir.directory, reason)
+            else:
                 return datadir
-            self._move_aside(datadir)
         self._create_directory()
         check_free(settings.data_dir, self._files)
         return await self._first_start()

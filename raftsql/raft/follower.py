@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 class LogLost(AssertionError):
-    """The log lacks entries that this node has acknowledged. The node must be replaced."""
+    """This node or the leader has lost acknowledged entries. This node must never vote again."""
 
 
 class NonLeader:
@@ -278,6 +278,13 @@ class Follower(NonLeader):
         for offset, entry in enumerate(append.entries):
             if log.contains(Position(entry.index, entry.term)):
                 continue
+            if entry.index <= log.committed:
+                raise LogLost(
+                    f"cannot truncate committed entry {entry.index}: the leader's log differs from"
+                    " this node's. Some nodes were probably started from old copies of their data"
+                    " directories. Keep this node's data, which may have writes that the cluster"
+                    " has lost"
+                )
             if entry.index <= log.last.index:
                 node.truncate(entry.index)
             node.append(append.entries[offset:])

@@ -27,6 +27,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Interrupted
 from raftsql.engine.files.vacuum import vacuum
 from raftsql.raft.config import Config
+from raftsql.raft.follower import LogLost
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import (
     Entry,
@@ -386,8 +387,16 @@ class ReplicaLoop:
         if self.failure is None:
             self.failure = error
             log.critical("stopping after a fatal error: %s", error, exc_info=error)
+            if isinstance(error, LogLost):
+                self._mark_outdated(error)
             self._reject_requests()
             self.stopped.set()
+
+    def _mark_outdated(self, error: LogLost) -> None:
+        try:
+            self.stores.datadir.write_outdated_marker(str(error))
+        except OSError as failure:
+            log.critical("cannot record that error, so don't restart this node: %s", failure)
 
     def _reject_requests(self) -> None:
         self.sweep.cancel()

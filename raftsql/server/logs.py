@@ -24,7 +24,7 @@ from raftsql.auth.authenticator import AUDIT_LOGGER
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.raft.follower import LogLost
 from raftsql.server.log_writer import LogWriter
-from raftsql.storage.errors import CorruptJournal, DatabaseBehind, JournalLost
+from raftsql.storage.errors import CorruptJournal, DatabaseBehind, DataDirOutdated, JournalLost
 
 _STANDARD_ERROR: Final = 2
 
@@ -104,6 +104,7 @@ UNRECOVERABLE_ERRORS: Final = (
     CorruptJournal,
     JournalLost,
     LogLost,
+    DataDirOutdated,
     DatabaseBehind,
     DatabaseCorrupted,
 )

@@ -14,6 +14,7 @@ first, atomically, and a directory without that file is never opened.
     restores/       database files uploaded for a restore
     snapshots/      snapshots being sent to or received from other nodes
     installing      the position of the snapshot that is being installed
+    outdated        why the node must never vote again, if it has found that it lost entries
     repair          what the node must remember about failed entries and repairs
     database.db     the SQLite database, with its WAL files and a hard link to the WAL
     *-vacuum        the copy of the database that a running VACUUM writes
@@ -82,6 +83,7 @@ class DataDir:
         self._address = directory / "address"
         self._lease = directory / "lease"
         self._installing = directory / "installing"
+        self._outdated = directory / "outdated"
         self._repair = directory / "repair"
         self._files = files
         self._lock = lock
@@ -148,6 +150,27 @@ class DataDir:
         """Remove the install marker for `position`. A marker for a later snapshot is kept."""
         if self.read_install_marker() == position:
             self._files.unlink(self._installing)
+
+    def write_outdated_marker(self, reason: str) -> None:
+        """Durably record that the log doesn't belong to the cluster's history any longer.
+
+        Only a leader's message reveals that, and the next process might vote before it gets one.
+        """
+        write_metadata(self._files, self._outdated, {"reason": reason})
+
+    def read_outdated_marker(self) -> str:
+        """Return the reason in the marker, or an empty string if there is no marker."""
+        if not self._files.exists(self._outdated):
+            return ""
+        try:
+            return str(read_metadata(self._files, self._outdated)["reason"])
+        except CorruptMetadata as error:
+            return str(error)
+
+    def remove_outdated_marker(self) -> None:
+        if self._files.exists(self._outdated):
+            self._files.unlink(self._outdated)
+            self._files.sync_directory(self.directory)
 
     def read_repair_record(self) -> RepairRecord:
         if not self._files.exists(self._repair):

@@ -3,6 +3,7 @@
 StorageError
 |-- JournalLost          acknowledged data is missing: replace the node
 |-- CorruptJournal       acknowledged data is corrupted: replace the node
+|-- DataDirOutdated      the node has found its log to be an old copy: replace the node
 |-- JournalPoisoned      a write or fsync failed: fix the disk and restart the node
 |-- EntriesCompacted     the entries were compacted: send a snapshot instead
 `-- DataDirError         the directory is unusable or belongs to another node: choose another
@@ -46,6 +47,16 @@ class CorruptJournal(StorageError):
         self.file = file
         self.offset = offset
         self.reason = reason
+
+
+class DataDirOutdated(StorageError):
+    """An earlier process has found that the log lacks or contradicts the cluster's entries."""
+
+    def __init__(self, directory: Path, reason: str) -> None:
+        super().__init__(
+            f"{directory} cannot be used again, because an earlier run stopped with this error:"
+            f" {reason}"
+        )
 
 
 class JournalPoisoned(StorageError):

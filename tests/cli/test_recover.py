@@ -61,6 +61,23 @@ def test_rejects_majority_even_in_dry_run(tmp_path: Path, *, confirmed: bool) ->
     stores.datadir.close()
 
 
+def test_outdated_node_can_be_the_survivor(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    stores = opened(tmp_path / "d")
+    members = Membership({number: Member(f"n{number}:1", f"d{number}") for number in (1, 2, 3)})
+    stores.journal.save(HardState(1, 0), [Entry(1, 2, EntryKind.MEMBERSHIP, members.encode())])
+    stores.datadir.write_outdated_marker("entries are lost")
+    for confirmed in (False, True):
+        _recover(StoppedDatabase(stores), [], {1: "n1:1"}, confirmed=confirmed)
+        assert "entries are lost" in capsys.readouterr().out
+        assert bool(stores.datadir.read_outdated_marker()) != confirmed
+    stores.readers.close()
+    stores.machine.close()
+    stores.journal.close()
+    stores.datadir.close()
+
+
 def test_warns_about_unapplied_restore_and_its_missing_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -37,6 +37,7 @@ class StoppedDatabase:
         self.node_id: NodeId = stores.datadir.identity.node
         self.cluster_id = f"{stores.datadir.identity.cluster:016x}"
         self.metadata = stores.machine.metadata
+        self.outdated_reason = stores.datadir.read_outdated_marker()
 
     @classmethod
     @contextmanager
@@ -82,6 +83,7 @@ class StoppedDatabase:
         )
         marker = Entry(term, entry.index + 1, EntryKind.COMMAND, body)
         journal.save(HardState(term, 0), [entry, marker])
+        self._stores.datadir.remove_outdated_marker()
 
     def _unapplied(self, kind: EntryKind) -> Iterator[Entry]:
         index, journal = self.applied_index + 1, self._stores.journal
