@@ -43,6 +43,11 @@ WRONG: Final = "invalid user name or password"
 """The error message for a failed login. The message doesn't say whether the name or the password is
 wrong, because that would reveal which users exist."""
 
+WRONG_SECRET: Final = (
+    "cannot decrypt passwords, because this node has the wrong cluster secret; put the cluster's"
+    " latest secret into the node's secret file (--secret-file), and restart the node"
+)
+
 PREFIX: Final = "rt1."
 """The prefix of every token."""
 
@@ -171,6 +176,19 @@ class Authenticator:
         """Whether anonymous clients are rejected."""
         return self.always_required or bool(self.access().users) or not self.knows_users()
 
+    @property
+    def has_wrong_secret(self) -> bool:
+        """Whether there are users, and the secret decrypts none of their passwords.
+
+        If it decrypts some, those users can still log in, and the node remains useful.
+        """
+        users = self.access().users.values()
+        for user in users:
+            with suppress(DecryptionError):
+                self.secret.decrypt(user.secret, user.name)
+                return False
+        return bool(users)
+
     def close(self) -> None:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
@@ -276,11 +294,7 @@ class Authenticator:
         try:
             return decode_verifier(self.secret.decrypt(user.secret, user.name))
         except DecryptionError:
-            raise AuthError(
-                "cannot decrypt passwords, because this node has the wrong cluster secret; copy the"
-                " secret file from another node and pass it with --secret-file",
-                grpc.StatusCode.UNAVAILABLE,
-            ) from None
+            raise AuthError(WRONG_SECRET, grpc.StatusCode.UNAVAILABLE) from None
 
     async def challenge(self, name: str, peer: str) -> frames.Challenge:
         """Return the SCRAM challenge for a user name, even if no such user exists.

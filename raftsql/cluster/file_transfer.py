@@ -147,6 +147,8 @@ class FileTransfer:
         """The divergence notifications that are in flight."""
         self._installing: tuple[int, asyncio.Task[Any]] | None = None
         """The term of the leader whose snapshot is being fetched, and the task that fetches it."""
+        self.snapshots_fetching = 0
+        """The number of snapshots that this node is fetching, to catch up or for a repair."""
         self._sending: dict[NodeId, asyncio.Task[None]] = {}
         """The task for each follower that is fetching a snapshot from this node."""
         self._backoffs: dict[NodeId, float] = {}
@@ -363,7 +365,11 @@ class FileTransfer:
     ) -> FetchedSnapshot:
         """Fetch a snapshot to a file next to the database. Raises FileMissing."""
         snapshots = self._database.snapshots
-        await self.fetch_from(node, address, snapshot.file, snapshots.store)
+        self.snapshots_fetching += 1
+        try:
+            await self.fetch_from(node, address, snapshot.file, snapshots.store)
+        finally:
+            self.snapshots_fetching -= 1
         try:
             return await self._disk.run(partial(snapshots.take, snapshot, from_leader=from_leader))
         except OSError as error:

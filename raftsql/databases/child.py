@@ -212,7 +212,8 @@ class ChildServer(NodeServer):
                 "a change of the administrators of main is pending, so the former administrators"
                 " and passwords still work"
             )
-        return Report(summary, hosts, admins, status.passwords_to_reencrypt)
+        is_copying = self.is_fetching_snapshot or bool(lacks_vote and status.leader)
+        return Report(summary, hosts, admins, status.passwords_to_reencrypt, is_copying)
 
     # The database.
 

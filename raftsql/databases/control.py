@@ -91,6 +91,8 @@ class Report(Struct, tag=True, frozen=True):
     admins: dict[str, int] = {}
     """The result of `inherited_admins` for the database's users."""
     passwords_to_reencrypt: int = 0
+    is_copying: bool = False
+    """Whether the child is fetching a snapshot, or is catching up with a leader to get its vote."""
 
 
 async def copy_database(backups: Backups | None, target: Path) -> None:

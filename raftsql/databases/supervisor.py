@@ -57,8 +57,8 @@ MAX_BACKOFF_SECONDS: Final = 10.0
 """Maximum delay before a restart. The delay doubles while a child fails sooner than this."""
 
 START_SECONDS: Final = 120.0
-"""Maximum time for which a database that doesn't start keeps its node from being ready. It is
-also the time that a new process has for its first report."""
+"""Maximum time for which a database that doesn't start, or whose copy has stopped, keeps its node
+from being ready. It is also the time that a new process has for its first report."""
 
 STOP_SECONDS: Final = 10.0
 """Maximum time for a child to transfer leadership and exit before it is killed."""
@@ -103,6 +103,7 @@ class Child:
         self._report: Report | None = None
         """The latest report of the current process."""
         self._reported_at = 0.0
+        self._copies_until = 0.0
         self._hangs = 0
         """The number of times that the process has hung since it was last ready."""
         self._problem = "the process is starting"
@@ -124,6 +125,11 @@ class Child:
     @property
     def is_responsive(self) -> bool:
         return self.report is self._report
+
+    @property
+    def is_being_copied(self) -> bool:
+        """Whether a copy is under way. It outlasts an election or a restart of the process."""
+        return time.monotonic() < self._copies_until
 
     @property
     def tunnels(self) -> socket.socket | None:
@@ -236,7 +242,9 @@ class Child:
                 if isinstance(message, Report):
                     self._report, self._reported_at = message, time.monotonic()
                     if message.summary.ready:
-                        self._hangs = 0
+                        self._hangs, self._copies_until = 0, 0.0
+                    elif message.is_copying:
+                        self._copies_until = self._reported_at + START_SECONDS
                 else:
                     self._resolve(message)
         finally:
@@ -390,15 +398,19 @@ class Supervisor:
         return sorted(ready, key=lambda child: child.entry.name)
 
     def unready_reason(self) -> str:
-        """Name an unready database while the node is starting, or return "".
+        """Name a database that is being copied, or any unready one while the node is starting.
 
-        A new node is starting until it votes, so that no other voter is stopped in the meantime.
+        No other voter may be stopped in the meantime. A new node is starting until it votes. Return
+        "" if there is no such database.
         """
         group = self._main.group
         own = group.committed_membership.members.get(group.node_id)
         if own is None or (own.promote and not own.voter):
             self._starts_until = time.monotonic() + START_SECONDS
             return "the node is catching up, and doesn't vote yet"
+        for child in self.children.values():
+            if child.entry.is_ready and child.is_being_copied:
+                return f"database {child.entry.name} is being copied to this node"
         if time.monotonic() < self._starts_until:
             for child in self.ready_children():
                 summary = child.report.summary  # Omit its problem, which can quote SQL.

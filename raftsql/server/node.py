@@ -30,7 +30,7 @@ from raftsql.api.grpc.database_service import DatabaseService
 from raftsql.api.grpc.server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
 from raftsql.api.grpc.users_service import CATCH_UP_SECONDS, UsersService
 from raftsql.api.status import NodeStatus, node_status, statement_counts
-from raftsql.auth.authenticator import Audit, Authenticator
+from raftsql.auth.authenticator import WRONG_SECRET, Audit, Authenticator
 from raftsql.auth.secret import ClusterSecret
 from raftsql.auth.tls import HTTP2, CertificateFileError, Certificates
 from raftsql.cluster.bootstrap import Bootstrap
@@ -255,6 +255,8 @@ class NodeServer:
             partial(database.refresh_access, CATCH_UP_SECONDS),
             lambda: database.state.has_joined,
         )
+        if self.authenticator.has_wrong_secret:
+            log.error("%s", WRONG_SECRET)
         self.clients.attach(database, me.dialer)
         self.users.attach(database, me.dialer, me.address)
         database.start()
@@ -386,17 +388,23 @@ class NodeServer:
     def unready_reason(self) -> str:
         """Return the reason why the node is not ready (/readyz), or an empty string.
 
-        A node is ready if it belongs to a cluster with a known leader, and can serve clients (see
-        `raft/fitness.py`).
+        A node is ready if it belongs to a cluster with a known leader, has its data, lets users log
+        in, and can serve clients (see `raft/fitness.py`).
         """
         if self.database is None:
             waiting_for = self.bootstrap.waiting_for
             return f"the node has not joined a cluster yet: waiting for {waiting_for}"
         return (
             self.failure()
+            or (WRONG_SECRET if self.authenticator.has_wrong_secret else "")
             or self.peer_service.foreign_cluster_warning
             or self.database.unready_reason()
+            or ("a snapshot is being copied to this node" if self.is_fetching_snapshot else "")
         )
+
+    @property
+    def is_fetching_snapshot(self) -> bool:
+        return self.file_transfer is not None and self.file_transfer.snapshots_fetching > 0
 
     def console_url(self) -> str:
         """Return the URL of the console, or an empty string if the console is disabled.

@@ -190,6 +190,13 @@ async def test_rejects_foreign_token_and_node_proofs(env: AuthEnv) -> None:
     assert await status_of(env, env.authenticator.secret.proof) is grpc.StatusCode.UNAUTHENTICATED
 
 
+def test_secret_is_wrong_only_if_it_decrypts_no_password(env: AuthEnv, tmp_path: Path) -> None:
+    assert not AuthEnv(tmp_path).authenticator.has_wrong_secret
+    for name, is_wrong in (("root", False), ("ann", True)):
+        env.change(SetSecret(name, new_secret().encrypt(b"verifier", name)))
+        assert env.authenticator.has_wrong_secret == is_wrong
+
+
 async def test_rejects_token_of_another_cluster_with_the_same_secret(env: AuthEnv) -> None:
     token = token_of(env, "ann")
     env.authenticator.cluster += 1

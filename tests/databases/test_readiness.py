@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from unittest.mock import MagicMock, Mock, patch
+from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
+
+import pytest
 
 from raftsql.api.status import DatabaseSummary
+from raftsql.databases import supervisor as module
 from raftsql.databases.catalog import Entry
 from raftsql.databases.control import Report
-from raftsql.databases.supervisor import Supervisor
+from raftsql.databases.supervisor import START_SECONDS, Child, Supervisor
 from raftsql.raft.membership import Member, Membership
+from tests.support.server import parse_settings
 
 VOTER = Member("a:1", "identity")
 
@@ -38,3 +43,31 @@ def test_new_node_is_starting_until_it_votes_in_every_database() -> None:
     assert "vote" in reason(summary, Member("a:1", "identity", voter=False))
     assert "orders" in reason(summary)
     assert not reason(summary, Member("a:1", "identity", voter=False, promote=False))
+
+
+async def test_waits_for_a_copy_as_long_as_it_continues(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(Child, "_run", AsyncMock())
+    main = Mock(group=Mock(node_id=1, committed_membership=Membership({1: VOTER})))
+    supervisor = Supervisor(main, MagicMock(), lambda: True, Mock())
+    child = Child(Entry("orders", "1", 1, is_ready=True), 1, parse_settings(), Mock(), None, 0)
+    supervisor.children["1"] = child
+    copying = Report(DatabaseSummary("orders", "1"), is_copying=True)
+    leaderless = Report(DatabaseSummary("orders", "1"))
+    ready = Report(DatabaseSummary("orders", "1", ready=True))
+
+    async def reports(_: object) -> AsyncIterator[Report]:
+        for report, seconds_later, is_awaited in (
+            (copying, 10 * START_SECONDS, True),
+            (copying, 10 * START_SECONDS, True),
+            (leaderless, 1, True),
+            (leaderless, START_SECONDS, False),
+            (copying, 1, True),
+            (ready, 1, False),
+        ):
+            clock.monotonic.return_value += seconds_later
+            yield report
+            assert ("orders" in supervisor.unready_reason()) == is_awaited
+
+    await child._receive(Mock(receive=reports))

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from tests.support.nodes import STABLE_LEADER, Cluster, Node
@@ -57,6 +58,40 @@ def assert_has_rejoined(node: Node) -> None:
     assert [member["voter"] for member in status["members"]] == [True] * 3
     assert 4 in status["databases"][0]["voters"]
     assert query(node.url + "orders", "SELECT * FROM kept") == [(42,)]
+
+
+def test_node_with_old_copy_of_its_disk_stays_down_until_it_is_removed(
+    cluster: Cluster, admin: AdminClient
+) -> None:
+    leader = cluster.leader()
+    node = next(node for node in cluster.nodes if node is not leader)
+    old, copy = node.status()["node_id"], cluster.directory / "copy"
+    node.pause()
+    shutil.copytree(node.directory, copy, ignore=shutil.ignore_patterns("databases"))
+    node.resume()
+    query(leader.url, "CREATE TABLE newer(x)")
+    index = leader.status()["commit_index"]
+    leader.wait_for(lambda s: all(m["match_index"] >= index for m in s["members"]), "replication")
+    lose_disk(node)
+    copy.rename(node.directory)
+    assert node.start().wait_for_exit() == NEEDS_REPLACEMENT
+
+    node.log.unlink()
+    assert node.start().wait_for_exit() == NEEDS_REPLACEMENT
+    assert "is serving on" not in node.output(), "the node has started again, and could vote"
+    assert f"raftsql remove {old} " in node.output()
+
+    assert run("remove", str(old), "--yes", "--url", leader.url).returncode == 0
+    assert_has_rejoined(node.start())
+
+
+def test_new_node_is_not_ready_while_a_database_is_copied(cluster: Cluster) -> None:
+    first = cluster.bootstrap("--transfer-bytes-per-second", "10000", "--log-tail-entries", "1")
+    assert run("database", "create", "orders", "--url", first.url).returncode == 0
+    query(first.url + "orders", "CREATE TABLE large AS SELECT randomblob(5000000)")
+    assert run("snapshot", "--url", first.url + "orders").returncode == 0
+    node = cluster.node("--join", first.address).start()
+    node.wait_for(lambda s: "orders is being copied" in str(s["unready_reason"]), "the copy")
 
 
 def test_leader_with_empty_disk_replaces_itself(cluster: Cluster, admin: AdminClient) -> None:

@@ -14,6 +14,8 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftsql.auth.authenticator import WRONG_SECRET
+from raftsql.auth.secret import new_secret
 from raftsql.limits import budget
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
@@ -95,6 +97,15 @@ async def test_readiness_does_not_quote_sql(
         assert code == 503
         assert "confidential" not in text
         assert "confidential" in host.unready_reason()
+
+
+async def test_not_ready_with_secret_that_decrypts_no_password(tmp_path: Path) -> None:
+    async with running(tmp_path) as host, served(host) as address:
+        await wait_until_leader(host)
+        await host.users.create_first_admin("a long password")
+        assert (await fetch(address, "/readyz"))[0] == 200
+        host.authenticator.secret = new_secret()
+        assert await fetch(address, "/readyz") == (503, f"{WRONG_SECRET}\n")
 
 
 async def test_not_ready_while_leaderless_impaired_or_stopping(tmp_path: Path) -> None:
