@@ -10,6 +10,7 @@ import argparse
 import errno
 import gc
 import os
+import signal
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -91,6 +92,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     An interrupt, a closed pipe, a full disk and a missing extra are handled without a traceback.
     """
+    if os.getpid() == 1:  # A container's first process ignores every signal that has no handler.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     arguments = _command_first(list(sys.argv[1:] if argv is None else argv))
     command = arguments[0] if arguments and arguments[0] in COMMANDS else ""
     open_missing_streams()

@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -320,3 +321,14 @@ except raftsql.Unavailable:
 """
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert result.stdout == "unavailable\n", result.stderr
+
+
+@pytest.mark.e2e
+def test_first_process_of_container_handles_sigterm_while_it_starts(tmp_path: Path) -> None:
+    """The kernel would drop the signal unless there is a handler. The node waits for its file."""
+    os.mkfifo(file := tmp_path / "node.toml")
+    program = "import os; os.getpid = lambda: 1; import raftsql.__main__"
+    command = [sys.executable, "-c", program, "serve", "--config", str(file)]
+    with subprocess.Popen(command) as process, file.open("w"):
+        process.terminate()
+        assert process.wait() == 128 + signal.SIGTERM
