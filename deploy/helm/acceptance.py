@@ -105,6 +105,14 @@ def secret_data() -> list[Any]:
     return [get("secret", f"raftsql-{kind}")["data"] for kind in ("tls", "cluster", "admin")]
 
 
+def write_secret(name: str, key: str, *lines: str) -> None:
+    kubectl("patch", "secret", name, "--patch", json.dumps({"stringData": {key: "\n".join(lines)}}))
+
+
+def read_secret(name: str, key: str) -> str:
+    return base64.b64decode(get("secret", name)["data"][key]).decode()
+
+
 def evict(pod: str) -> None:
     eviction = json.dumps(
         {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
@@ -208,6 +216,9 @@ class Release:
     def members(self) -> Any:
         return json.loads(self.raftsql("members", "--json"))
 
+    def status(self) -> Any:
+        return json.loads(self.raftsql("status", "--json"))
+
     def leader(self) -> str:
         return str(next(m for m in self.members() if m["leader"])["address"].partition(".")[0])
 
@@ -216,7 +227,7 @@ class Release:
         pods = [f"raftsql-{number}" for number in range(count)]
         status = get("statefulset", "raftsql")["status"]
         check(status.get("readyReplicas") == status["replicas"] == count, f"the pods: {status}")
-        status = json.loads(self.raftsql("status", "--json"))
+        status = self.status()
         voters = {m["node_id"]: m["address"] for m in status["members"] if m["voter"]}
         check(sorted(a.partition(".")[0] for a in voters.values()) == pods, f"main has {voters}")
         others = [database["voters"] for database in status["databases"]]
@@ -297,7 +308,7 @@ def install(release: Release, writer: Writer) -> None:
     release.check_rejected("secrets.tls=absent", "absent")
     # The small request lets five pods fit on a small machine.
     release.upgrade({"resources.requests.cpu": "50m", "networkPolicy.enabled": True})
-    release.password = base64.b64decode(get("secret", "raftsql-admin")["data"]["password"]).decode()
+    release.password = read_secret("raftsql-admin", "password")
     release.start_pod("client", {"client": ["sleep", "inf"]})
     release.raftsql("database", "create", "orders")
     for database in DATABASES:
@@ -393,6 +404,39 @@ def correct_broken_upgrades(release: Release) -> None:
     release.check_voters(3)
 
 
+def rotate_and_roll_back(release: Release) -> None:
+    """The rollback to the revision before the rotation is also the rotation's last restart."""
+    status = run("helm", "status", "raftsql", "--namespace", NAMESPACE, "--output=json")
+    old, new = read_secret("raftsql-cluster", "secret"), secrets.token_hex(32)
+    for number, lines in enumerate([(old, new), (new, old)]):
+        write_secret("raftsql-cluster", "secret", *lines)
+        run(*release.helm(f"--set-string=podAnnotations.rotation={number}"))
+    wait_for(lambda: not release.status()["passwords_to_reencrypt"], "the reencryption")
+    write_secret("raftsql-cluster", "secret", new)
+    release.raftsql("user", "passwd", "root", stdin="a rotated password")
+    release.password = "a rotated password"
+    write_secret("raftsql-admin", "password", release.password)
+
+    pods, rotated = uids(), secret_data()
+    revision = str(json.loads(status)["version"])
+    options = ("--namespace", NAMESPACE, f"--timeout={WAIT_SECONDS}s")
+    run("helm", "rollback", "raftsql", revision, *options)
+    check(secret_data() == rotated, "the rollback has changed a Secret")
+    check(not {*pods.values()} & {*uids().values()}, "a pod was not restarted")
+    release.check_voters(3)
+    for database in DATABASES:
+        login = url(database, "app", APP_PASSWORD)
+        kubectl("exec", "client", "--", "raftsql", login, "-c", "SELECT 1")
+
+
+def change_volume_size(release: Release) -> None:
+    """The claims stay as they are, because not every storage class can enlarge a volume."""
+    pods = uids()
+    kubectl("delete", "statefulset", "raftsql", "--cascade=orphan")
+    release.upgrade({"storage.size": "21Gi"})
+    check(uids() == pods, "a pod was restarted")
+
+
 def back_up_on_schedule(release: Release) -> None:
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     create("PersistentVolumeClaim", "backups", spec=spec)
@@ -469,6 +513,10 @@ def run_steps(release: Release) -> None:
         upgrade_while_pod_is_down(release)
     with step("Correct a broken image and a broken setting"):
         correct_broken_upgrades(release)
+    with step("Rotate the secret, and roll back"):
+        rotate_and_roll_back(release)
+    with step("Change the size of the volumes"):
+        change_volume_size(release)
     with step("Back up on a schedule"):
         back_up_on_schedule(release)
     with step("Reinstall and restore (writer stopped)"):

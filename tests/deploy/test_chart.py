@@ -8,6 +8,7 @@ import re
 import runpy
 import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -37,14 +38,32 @@ def needs_helm(test: Any) -> Any:
     return pytest.mark.e2e(skip(test))
 
 
-def helm_template(values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
-    command = ["helm", "template", "raftsql", str(chart), "--namespace=ns", "--kube-version=1.34.0"]
-    options = ["--set=image.repository=raftsql", f"--set={values}"]
-    return subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+EMPTY_CLUSTER: dict[str, Any] = {"PersistentVolumeClaim": {"items": []}}
 
 
-def render(values: str) -> Objects:
-    result = helm_template(values)
+def helm_template(
+    values: str, found: dict[str, Any] = EMPTY_CLUSTER
+) -> subprocess.CompletedProcess[str]:
+    """`lookup` needs a cluster, so a copy of the chart reads `found`, by kind and name."""
+
+    def look_up(call: re.Match[str]) -> str:
+        if call[1] not in found:
+            return call[0]
+        objects = f"fromJson `{json.dumps(found[call[1]])}`"
+        return objects if call[2] == '""' else f"get ({objects}) {call[2]} | default dict"
+
+    with tempfile.TemporaryDirectory() as directory:
+        chart = shutil.copytree(CHART, Path(directory, "chart"))
+        template = chart / "templates/secrets.yaml"
+        pattern = r'lookup "\S+" "(\w+)" \$namespace (\S+)'
+        template.write_text(re.sub(pattern, look_up, template.read_text()))
+        command = ["helm", "template", "raftsql", str(chart), "--kube-version=1.34.0"]
+        options = ["--namespace=ns", "--set=image.repository=raftsql", f"--set={values}"]
+        return subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+
+
+def render(values: str, found: dict[str, Any] = EMPTY_CLUSTER) -> Objects:
+    result = helm_template(values, found)
     assert result.returncode == 0, result.stderr
     documents = filter(None, yaml.safe_load_all(result.stdout))
     return {(item["kind"], item["metadata"]["name"]): item for item in documents}
@@ -113,10 +132,16 @@ def test_services_select_nodes_but_not_jobs() -> None:
 
 
 @needs_helm
+def test_subchart_can_leave_user_ids_to_the_cluster() -> None:
+    objects = render("enabled=true,podSecurityContext.runAsUser=null")
+    for template in (node_template(objects), objects["Job", "raftsql-prepare"]["spec"]["template"]):
+        assert "runAsUser" not in template["spec"]["securityContext"]
+        assert template["spec"]["securityContext"]["runAsNonRoot"]
+
+
+@needs_helm
 def test_own_secrets_replace_generated_ones() -> None:
-    objects = render(
-        f"{EVERYTHING},secrets.tls=a,secrets.cluster=b,secrets.admin=c,secrets.archive=d"
-    )
+    objects = render(f"{EVERYTHING},{OWN_SECRETS},secrets.archive=d", found={})
     assert not [name for kind, name in objects if kind == "Secret"]
     sources = node_template(objects)["spec"]["volumes"][0]["projected"]["sources"]
     assert [source["secret"]["name"] for source in sources[1:]] == ["a", "b", "c", "d"]
@@ -143,7 +168,33 @@ def test_error_names_invalid_value(values: str, name: str) -> None:
 
 
 CLAIMS = {"PersistentVolumeClaim": {"items": [{"metadata": {"name": "data-raftsql-1"}}]}}
+SECRET = {"data": dict.fromkeys(["tls.crt", "tls.key", "ca.crt", "secret", "password", "key"], "")}
 OWN_SECRETS = "secrets.tls=a,secrets.cluster=b,secrets.admin=c"
+ALL_BUT_ARCHIVE = CLAIMS | {"Secret": dict.fromkeys("abc", SECRET)}
+
+
+@needs_helm
+def test_requires_own_secrets_without_a_cluster() -> None:
+    result = helm_template(f"archive.to=s3://bucket,{OWN_SECRETS}", found={})
+    assert result.returncode != 0
+    assert "secrets.archive" in result.stderr
+
+
+@needs_helm
+def test_generated_secrets_are_not_part_of_the_release() -> None:
+    """Otherwise a rollback would write their old contents."""
+    secrets = [item for (kind, _), item in render(EVERYTHING).items() if kind == "Secret"]
+    hooks = [secret["metadata"]["annotations"]["helm.sh/hook"] for secret in secrets]
+    assert hooks == ["pre-install,pre-upgrade"] * 4
+
+
+@needs_helm
+def test_existing_secrets_are_never_rendered() -> None:
+    names = [f"raftsql-{kind}" for kind in ("tls", "cluster", "admin", "archive")]
+    objects = render(EVERYTHING, CLAIMS | {"Secret": dict.fromkeys(names, SECRET)})
+    assert not [name for kind, name in objects if kind == "Secret"]
+    emptied = {"Secret": {"raftsql-cluster": {"type": "Opaque"}}}
+    assert "raftsql-cluster with the key" in helm_template("", EMPTY_CLUSTER | emptied).stderr
 
 
 @needs_helm
@@ -152,24 +203,19 @@ OWN_SECRETS = "secrets.tls=a,secrets.cluster=b,secrets.admin=c"
     [
         ({"PersistentVolumeClaim": {"items": [{"metadata": {"name": "backups"}}]}}, "", ""),
         (CLAIMS, "", "raftsql-admin"),
-        (CLAIMS, OWN_SECRETS, "raftsql-archive"),
-        (CLAIMS | {"StatefulSet": {"spec": {"path": "archive-key"}}}, OWN_SECRETS, "-archive"),
-        (CLAIMS | {"StatefulSet": {"spec": {"path": "secret"}}}, OWN_SECRETS, ""),
+        (ALL_BUT_ARCHIVE, OWN_SECRETS, "raftsql-archive"),
+        (
+            ALL_BUT_ARCHIVE | {"StatefulSet": {"raftsql": {"spec": "archive-key"}}},
+            OWN_SECRETS,
+            "raftsql-archive",
+        ),
+        (ALL_BUT_ARCHIVE | {"StatefulSet": {"raftsql": {"spec": "secret"}}}, OWN_SECRETS, ""),
     ],
 )
 def test_secret_of_existing_data_is_not_generated_again(
-    found: dict[str, Any], values: str, missing: str, tmp_path: Path
+    found: dict[str, Any], values: str, missing: str
 ) -> None:
-    """`lookup` needs a cluster, so a copy of the chart reads the objects in `found` instead."""
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    template = chart / "templates/secrets.yaml"
-    text = re.sub(
-        r'lookup "\S+" "(\w+)" \$namespace [^\s)]+',
-        lambda call: f"fromJson `{json.dumps(found.get(call[1], {}))}`",
-        template.read_text(),
-    )
-    template.write_text(text)
-    result = helm_template(f"archive.to=s3://bucket,{values}", chart)
+    result = helm_template(f"archive.to=s3://bucket,{values}", found)
     assert f"{missing} is missing" in result.stderr if missing else not result.returncode
 
 

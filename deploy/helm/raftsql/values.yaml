@@ -11,13 +11,13 @@ image:
 # The number of voters. Change it with `helm upgrade`, and never with `kubectl scale`.
 replicas: 3
 
-# The volume of each pod. Kubernetes doesn't allow changing these values after the installation.
+# The volume of each pod. To change these values later, see "Enlarge the volumes" in the guide.
 storage:
   size: 20Gi
   className: ""
 
-# Kubernetes kills the whole container at its memory limit. For each database, the limit must cover
-# the node, the running read workers, and one more worker's memory for partly read results.
+# Kubernetes kills the whole container at its memory limit. Each database can use its node's memory,
+# plus (max_read_workers + 1) * max_read_memory_bytes, so the default covers one database.
 resources:
   requests: {cpu: 500m, memory: 256Mi}
   limits: {memory: 4Gi}
@@ -77,6 +77,16 @@ serviceMonitor:
 
 # An existing service account for the nodes and the backups, for example with a cloud identity.
 serviceAccountName: ""
+# For all pods. The default passes the "restricted" Pod Security level. If your cluster assigns the
+# IDs, as OpenShift does, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 4001
+  runAsGroup: 4001
+  fsGroup: 4001
+  # Otherwise every mount would make the node's private files accessible to the group.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
 podAnnotations: {}
 priorityClassName: ""
 nodeSelector: {}

@@ -39,18 +39,11 @@ labels: {{- include "raftsql.labels" (first .) | nindent 2 }}
 {{ get (first .).Values.secrets (last .) | default (printf "%s-%s" (include "raftsql.name" (first .)) (last .)) }}
 {{- end }}
 
-{{/* The fields that all pods share. They pass the "restricted" Pod Security level. */}}
+{{/* The fields that all pods share. */}}
 {{- define "raftsql.pod" -}}
 {{- /* Service links would add RAFTSQL_* variables that look like settings. */ -}}
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 4001
-  runAsGroup: 4001
-  fsGroup: 4001
-  {{- /* By default, every mount would make the node's private files accessible to the group. */}}
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
@@ -103,11 +96,10 @@ spec:
     - name: files
       projected:
         defaultMode: 0440
-        {{- /* The first hook of an upgrade runs before that upgrade has generated any Secrets. */}}
         sources:
           - configMap: {name: {{ include "raftsql.name" $ }}, items: [{key: jobs.py, path: jobs.py}]}
-          - secret: {name: {{ include "raftsql.secret" (list $ "tls") }}, optional: true, items: [{key: ca.crt, path: ca.crt}]}
-          - secret: {name: {{ include "raftsql.secret" (list $ "admin") }}, optional: true, items: [{key: password, path: password}]}
+          - secret: {name: {{ include "raftsql.secret" (list $ "tls") }}, items: [{key: ca.crt, path: ca.crt}]}
+          - secret: {name: {{ include "raftsql.secret" (list $ "admin") }}, items: [{key: password, path: password}]}
     - {name: tmp, emptyDir: {}}
     {{- if $claim }}
     - {name: backups, persistentVolumeClaim: {claimName: {{ $claim | quote }}}}
