@@ -204,6 +204,11 @@ class Node:
         return isinstance(self.role, Leader) and self.role.committed_in_term
 
     @property
+    def transferring_to(self) -> NodeId:
+        """The target of this leader's transfer in progress, or `NO_NODE`."""
+        return self.role.transferring_to if isinstance(self.role, Leader) else NO_NODE
+
+    @property
     def impairment(self) -> Impairment:
         """The reason why this node can't serve clients now, which is false if it can."""
         if self.is_stuck:
@@ -232,7 +237,7 @@ class Node:
             applied=self.log.applied,
             membership=self.membership,
             lease_valid=leading is not None and leading.lease_valid(),
-            transferring_to=leading.transferring_to if leading else NO_NODE,
+            transferring_to=self.transferring_to,
             peers=leading.peer_status() if leading else {},
         )
 

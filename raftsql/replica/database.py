@@ -130,16 +130,23 @@ class Database:
         """Wrap a replica. Code outside this package calls `open` instead."""
         self._loop = loop
         self._replica = replica = loop.replica
-        self._proposals = Proposals(loop)
+        node, stores, installer, wake = loop.node, loop.stores, loop.installer, loop.wake
+        proposals = self._proposals = Proposals(replica, wake)
         self._local_reads: LocalReads | None = None
-        self.state = AppliedState(loop)
-        self.group = RaftGroup(loop, self._proposals)
-        self.peers = PeerInput(loop)
-        self.log = ReplicatedLog(loop)
-        self.files = DatabaseFiles(loop)
-        self.snapshots = Snapshots(loop)
-        self.repair = Repairs(loop, self._proposals)
-        self.vacuums = Vacuums(loop, self.group)
+        self.state = AppliedState(replica, loop.repair)
+        self.group = RaftGroup(replica, proposals, loop.transport, wake)
+        self.peers = PeerInput(replica, loop.clock, loop.receive, wake)
+        self.log = ReplicatedLog(node, stores, installer.jobs, loop.log_compaction)
+        self.files = DatabaseFiles(replica, stores, installer, loop.disk_space)
+        self.snapshots = Snapshots(
+            node, stores, installer, loop.log_compaction, loop.repair, loop.node_metrics,
+            receive=loop.receive, wake=wake, read_failed=loop.read_failed,
+        )  # fmt: skip
+        self.repair = Repairs(
+            replica, loop.repair, loop.repair_runner, installer.checksums, proposals,
+            loop.read_failed,
+        )  # fmt: skip
+        self.vacuums = Vacuums(replica, loop.transport, loop.session_expiry, wake)
 
         # These methods are bound directly, because wrappers would slow every request.
         self.read = replica.read

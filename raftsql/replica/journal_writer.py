@@ -17,6 +17,8 @@ from raftsql.raft.ready import Save
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.stores import Stores
 from raftsql.replica.metrics import NodeMetrics
+from raftsql.storage.datadir import DataDir
+from raftsql.storage.journal import Journal
 
 SMALL_ENTRIES = 256
 """Maximum number of entries in a save that the event loop waits for."""
@@ -61,18 +63,25 @@ class JournalWriter:
     def _write(self, save: Save) -> int:
         """Make a save durable, and return how many milliseconds that took."""
         began = time.perf_counter()
-        if save.reset is not None:
-            self._journal.reset(save.reset, save.state)
-            self._datadir.remove_install_marker(save.reset)
-        if save.state is not None or save.entries:
-            self._journal.save(save.state, save.entries)
-        elif save.reset is None:
-            self._datadir.probe_disk()
-            return int((time.perf_counter() - began) * 1000)
+        has_data = write_save(save, self._journal, self._datadir)
         seconds = time.perf_counter() - began
-        self._metrics.save.add(seconds)
-        self._metrics.sync.add(self._journal.sync_seconds)
+        if has_data:
+            self._metrics.save.add(seconds)
+            self._metrics.sync.add(self._journal.sync_seconds)
         return int(seconds * 1000)
+
+
+def write_save(save: Save, journal: Journal, datadir: DataDir) -> bool:
+    """Make a save durable. Return False if it was empty, and has only probed the disk."""
+    if save.reset is not None:
+        journal.reset(save.reset, save.state)
+        datadir.remove_install_marker(save.reset)
+    if save.state is not None or save.entries:
+        journal.save(save.state, save.entries)
+    elif save.reset is None:
+        datadir.probe_disk()
+        return False
+    return True
 
 
 def _is_small(save: Save) -> bool:

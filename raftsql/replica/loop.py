@@ -56,6 +56,7 @@ from raftsql.replica.reads.watches import Watches
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.repair.runner import RepairRunner
 from raftsql.replica.replica import Replica
+from raftsql.replica.requests import Read
 from raftsql.replica.transport import Transport
 from raftsql.replica.write_queue.watchdog import Watchdog
 from raftsql.replica.write_queue.writer_executor import WriterExecutor
@@ -111,28 +112,28 @@ class ReplicaLoop:
             self.wake,
             lambda seconds: stores.machine.uncommitted.spent(seconds),
         )
-        slices = TimeSlices()
-        self.read_executor = ReadExecutor(
-            stores,
-            node,
-            slices,
-            now_ms=now_ms,
-            age_ms=lambda: self.replica.reads.age_ms(),
-            reserve_bytes=lambda: self.disk_space.reserve_bytes,
-            wake=self.wake_if_due,
-            fail=self.read_failed,
-        )
 
         # These `ReplicaIO` methods are bound directly, because wrappers would slow every request.
         self.on_database = database.submit
         self.run_plain = database.run_plain
-        self.query = self.read_executor.run
         self.now_ms = now_ms
         self.clock_ms = self.clock.now_ms
         self.seed = partial(seeds.getrandbits, 64)
 
         self.replica: Replica = Replica(node, self)
-        replica = self.replica
+        replica, slices = self.replica, TimeSlices()
+        disk_space = self.disk_space = DiskSpace(stores.database, node, replica.condition)
+        self.watch_disk = disk_space.watch
+        self.read_executor = ReadExecutor(
+            stores,
+            node,
+            slices,
+            now_ms=now_ms,
+            age_ms=replica.reads.age_ms,
+            reserve_bytes=lambda: disk_space.reserve_bytes,
+            wake=self.wake_if_due,
+            fail=self.read_failed,
+        )
         self._journal_writer = JournalWriter(
             stores, node, self._journal, self.node_metrics, replica.saved
         )
@@ -144,8 +145,6 @@ class ReplicaLoop:
             stores, node, replica.condition, database, self.checkpoints,
             fetch=self._fetch_restore, fail=self.fail,
         )  # fmt: skip
-        self.disk_space: DiskSpace = DiskSpace(stores.database, node, replica.condition)
-        self.watch_disk = self.disk_space.watch
         self.applier = Applier(
             replica,
             database,
@@ -204,7 +203,7 @@ class ReplicaLoop:
         except Exception as error:
             self.fail(error)
             return True
-        if node.has_ready or node.tick_at < self._tick_at:
+        if node.has_ready or node.tick_at < self._tick_at or self.replica.handovers:
             if self._awake or type(messages[-1]) not in URGENT:
                 self.wake()
             else:
@@ -266,7 +265,7 @@ class ReplicaLoop:
         if self.watches.waiting:
             self.watches.applied()
         # Don't reschedule for a later deadline. An early timer only costs one extra turn.
-        due = min(node.tick_at, self.replica.apply_at)
+        due = min(node.tick_at, self.replica.wake_at)
         if self._tick_timer is None or due < self._tick_at:
             if self._tick_timer is not None:
                 self._tick_timer.cancel()
@@ -286,6 +285,9 @@ class ReplicaLoop:
 
     def send(self, messages: Sequence[Envelope]) -> None:
         self.transport.send(messages)
+
+    def query(self, reads: list[Read]) -> None:
+        self.read_executor.run(reads)
 
     def send_snapshot(self, peer: NodeId) -> None:
         self.transport.files.send_snapshot(peer)

@@ -22,6 +22,7 @@ from raftsql.raft.messages import NO_NODE, Entry, Envelope, NodeId, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, Save
 from raftsql.replica.condition import Condition, Limitation, describe_impairment
+from raftsql.replica.handover import Handover, Phase
 from raftsql.replica.health import Health
 from raftsql.replica.requests import (
     PendingReads,
@@ -121,8 +122,10 @@ class Replica:
         self._applying = False
         self._applied_at = 0
         """The time at which entries were last submitted to the database."""
-        self.apply_at = math.inf
-        """The time by which `advance` must be called again, because it has deferred an apply."""
+        self.wake_at = math.inf
+        """The time by which `advance` must be called again, for a deferred apply or a handover."""
+        self.handovers: list[Handover] = []
+        """The planned handovers that have not ended, oldest first."""
         self.changes: list[tuple[int, int, Callable[[RequestError | None], None]]] = []
         """The index, term and callback of each pending membership change."""
         self.known_leader = NO_NODE
@@ -149,7 +152,7 @@ class Replica:
     def has_work(self) -> bool:
         """Whether `advance` may be able to make progress."""
         is_due = self.node.has_ready or self.lock.is_due or self.reads.has_new
-        return is_due or self.proposer.has_chunks
+        return is_due or self.proposer.has_chunks or bool(self.handovers)
 
     def _unavailable(self) -> str:
         return "the node is shutting down" if self.stopped else self.suspended
@@ -202,11 +205,24 @@ class Replica:
             return
         self.changes.append((proposal.first, proposal.term, done))
 
+    def hand_over(
+        self, target: NodeId, ms: int, *, give_up: Callable[[], bool], done: Callable[[str], None]
+    ) -> Handover:
+        """Begin a planned `Handover`, which keeps trying for `ms`. Raises ProposalDropped."""
+        if self.stopped:
+            raise ProposalDropped(DropReason.NOT_LEADER, NO_NODE)
+        limit_ms = self.io.now_ms() + ms
+        handover = Handover(
+            self.node, self.scheduler, target, limit_ms=limit_ms, give_up=give_up, done=done
+        )
+        self.handovers.append(handover)
+        return handover
+
     # The loop.
 
     def advance(self) -> None:
         """Do all work that is possible without waiting."""
-        self.apply_at = math.inf
+        self.wake_at = math.inf
         while self.has_work and self._round():
             pass
 
@@ -268,7 +284,20 @@ class Replica:
         # A new read may need a deferred apply.
         has_read = bool(ready.reads or ready.reads_rejected)
         has_changed = self.lock.is_due or ready.role_change is not None
+        if self.handovers:
+            has_changed |= self._advance_handovers()
         return is_saved or is_applied or has_read or has_changed
+
+    def _advance_handovers(self) -> bool:
+        """Return whether a handover has begun a new phase. Only one makes attempts at a time."""
+        self.handovers = [each for each in self.handovers if each.phase is not Phase.DONE]
+        for handover in self.handovers:
+            if handover.advance(self.node.now):
+                return True
+            self.wake_at = min(self.wake_at, handover.deadline_ms)
+            if handover.phase is not Phase.ELECTING:
+                break
+        return False
 
     def _defers_follower_apply(self) -> bool:
         """Return whether a follower should defer its next apply, and set a timer if so.
@@ -283,7 +312,7 @@ class Replica:
             return False  # A local read or write may be waiting for these entries.
         due = self._applied_at + (READER_APPLY_MS if node.has_readers else FOLLOWER_APPLY_MS)
         if node.now < due:
-            self.apply_at = due
+            self.wake_at = min(self.wake_at, due)
         return node.now < due
 
     # I/O callbacks.
@@ -407,6 +436,8 @@ class Replica:
     def stop(self) -> None:
         """Reject all pending and future requests, for shutdown."""
         self.stopped = True
+        for handover in self.handovers:
+            handover.cancel()
         self.scheduler.reset("the node is shutting down")
         self.batcher.abort(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
         self.writes.stop()

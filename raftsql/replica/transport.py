@@ -5,15 +5,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from raftsql.raft.messages import Envelope, NodeId
+from raftsql.raft.messages import Envelope, Message, NodeId
 from raftsql.raft.ready import RoleChange
 from raftsql.replica.files.install import FetchedSnapshot
 from raftsql.replica.health import RepairStatus
 from raftsql.replica.vacuum import VacuumStatus
 from raftsql.sql.commands import Restore
+
+Receive = Callable[[NodeId, Sequence[Message]], bool]
+"""Handles a peer's Raft messages. Returns False if the peer was removed from the cluster."""
 
 
 class PeerFiles(Protocol):

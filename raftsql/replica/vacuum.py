@@ -1,10 +1,10 @@
-"""This node's turn in a VACUUM. `interface/vacuum.py` describes how the nodes take turns.
+"""This node's run of a VACUUM. `vacuum_round.py` describes how the leader orders the runs.
 
-A VACUUM is identified by the index of its log entry. A node gets at most one turn for each entry,
-and a process gets none for an entry that it found applied at startup. A VACUUM that crashes a node
-is therefore not repeated.
+A VACUUM is identified by the index of its log entry. A node runs it at most once for each entry,
+and a process never runs it for an entry that it found applied at startup. A VACUUM that crashes a
+node is therefore not repeated.
 
-A turn lasts until the node can serve again, which includes replaying the writes that it has missed.
+A run lasts until the node can serve again, which includes replaying the writes that it has missed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftsql.sql.commands import Failed
 log = logging.getLogger("raftsql.replica")
 
 MAX_WAIT_MS: Final = 60_000
-"""Maximum time that a VACUUM waits for a node that can't serve, before or after its turn."""
+"""Maximum time that a VACUUM waits for a node that can't serve, before or after its run."""
 
 
 class VacuumState(Enum):
@@ -46,6 +46,9 @@ class VacuumStatus(NamedTuple):
     """Why the node is busy or was skipped. The text follows "node 2" in a message."""
     code: int = 0
     """SQLite's result code, if the node was skipped."""
+
+
+RUNNING: Final = VacuumStatus(VacuumState.BUSY, describe_impairment(Impairment.PAUSED))
 
 
 def skipped(reason: str, code: int = apsw.SQLITE_BUSY) -> VacuumStatus:
@@ -77,7 +80,7 @@ class LocalVacuum:
         self._condition, self._vacuum = condition, vacuum
         self._work = _Work.NONE
         self._index = node.log.applied
-        """This node has had its turn in all VACUUMs up to this index."""
+        """This node is done with all VACUUMs up to this index."""
         self._outcome = skipped("was restarted")
         self._asked_index = 0
         self._wait_deadline = 0
@@ -86,7 +89,7 @@ class LocalVacuum:
     def poll(self, index: int) -> VacuumStatus:
         """Return how far this node is with the VACUUM at `index`.
 
-        If the polls find that the node can't serve for `MAX_WAIT_MS`, the node gives up its turn.
+        If the polls find that the node can't serve for `MAX_WAIT_MS`, the node is skipped.
         """
         node, impairment = self._node, self._node.impairment
         if not impairment and node.log.applied < index:
@@ -97,19 +100,24 @@ class LocalVacuum:
         if self._work is not _Work.NONE:
             if node.disk.save_ms > MAX_WAIT_MS:
                 return skipped(describe_impairment(Impairment.HUNG_DISK))
-            return VacuumStatus(VacuumState.BUSY, describe_impairment(Impairment.PAUSED))
+            return RUNNING
         if impairment and impairment.is_temporary and node.now < self._wait_deadline:
             return VacuumStatus(VacuumState.BUSY, describe_impairment(impairment))
         if impairment and index > self._index:
             self._index, self._outcome = index, skipped(describe_impairment(impairment))
         return self._outcome if index <= self._index else VacuumStatus(VacuumState.PENDING)
 
-    def start(self, index: int, *, leads: bool) -> None:
-        """Begin this node's turn in the VACUUM at `index`, if the turn is pending."""
-        if self.poll(index).state is not VacuumState.PENDING:
-            return
+    def respond(self, index: int, term: int, *, start: bool) -> VacuumStatus:
+        """Tell the leader of `term` how far this node is. If asked, start a pending run."""
+        if term != self._node.term:
+            return VacuumStatus(VacuumState.BUSY, "is in another term")
+        if start and self.poll(index).state is VacuumState.PENDING:
+            self._start()
+        return self.poll(index)
+
+    def _start(self) -> None:
         self._index = self._node.log.applied
-        if leads:
+        if self._node.leader == self._node.id:
             self._work = _Work.QUEUED
             self._lock.request(self)
         else:

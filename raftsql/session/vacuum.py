@@ -1,4 +1,4 @@
-"""Responds to a client's VACUUM. `replica/interface/vacuum.py` describes the protocol."""
+"""Responds to a client's VACUUM. `replica/vacuum_round.py` describes the protocol."""
 
 from __future__ import annotations
 

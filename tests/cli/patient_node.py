@@ -7,16 +7,16 @@ import sys
 from unittest.mock import patch
 
 from raftsql.cli.main import main
-from raftsql.replica.interface import group
+from raftsql.replica import handover
 from raftsql.server import serve
 
 PROGRAM = (sys.executable, "-m", "tests.cli.patient_node")
-SECONDS = 20.0
+SECONDS = 20
 
 if __name__ == "__main__":
     with (
-        patch.object(group, "MAX_DRAIN_SECONDS", SECONDS),
-        patch.object(group, "GRACE_SECONDS", SECONDS),
+        patch.object(handover, "MAX_DRAIN_MS", SECONDS * 1000),
+        patch.object(handover, "GRACE_MS", SECONDS * 1000),
         patch.object(serve, "GRACE_SECONDS", SECONDS),
     ):
         sys.exit(main(sys.argv[1:]))

@@ -15,8 +15,7 @@ from unittest.mock import patch
 
 from raftsql.cli.main import main
 from raftsql.engine.apply import StateMachine
-from raftsql.replica import loop
-from raftsql.replica.interface import group
+from raftsql.replica import handover, loop
 
 PROGRAM = (sys.executable, "-m", "tests.operations.gated_node")
 
@@ -42,6 +41,6 @@ if __name__ == "__main__":
     with (
         patch.object(loop, "vacuum", Gate.VACUUM.before(loop.vacuum)),
         patch.object(StateMachine, "apply", Gate.APPLY.before(StateMachine.apply)),
-        patch.object(group, "GRACE_SECONDS", 60.0),  # The test's client may be slow.
+        patch.object(handover, "GRACE_MS", 60_000),  # The test's client may be slow.
     ):
         sys.exit(main(sys.argv[1:]))

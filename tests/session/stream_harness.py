@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 
@@ -51,6 +52,9 @@ class FakeReplicaLoop:
         path = self.machine.path
         self.disk_space = DiskSpace(path, self.node, self.replica.condition)
         self.disk_space.refresh()
+
+    def __getattr__(self, name: str) -> Any:
+        return Mock(name=name)  # `Database` passes the other parts on, but a stream uses none.
 
     def now_ms(self) -> int:
         return self.stage.now

@@ -746,10 +746,8 @@ def test_new_leader_defers_user_whose_grant_it_may_not_have_applied(tmp_path: Pa
     stage = single_node_stage(tmp_path)
     identity = logged_in(REA, stage).stream.identity
     log = Log(base=Position(4, 1), runs=[Position(5, 1), Position(6, 2)], last_index=7, applied=5)
-    replica = Mock(leads=True)
-    identity._database = Database(
-        Mock(node=Mock(log=log, term=2, config=stage.node.config), replica=replica)
-    )
+    replica = Mock(leads=True, node=Mock(log=log, term=2, config=stage.node.config))
+    identity._database = Database(Mock(replica=replica))
     run = Run(1, 1, b"")
     with pytest.raises(RequestError):
         identity.write_denial(run)
@@ -764,8 +762,8 @@ def test_new_leader_accepts_sessions_opened_in_earlier_terms(tmp_path: Path) -> 
     stage = single_node_stage(tmp_path)
     authenticator = logged_in(ANN, stage).service.authenticator
     log = Log(base=Position(4, 1), runs=[Position(5, 1), Position(6, 2)], last_index=7)
-    loop = Mock(node=Mock(log=log, term=2, config=stage.node.config), replica=Mock(leads=True))
-    loop.machine.owner.return_value = None
+    loop = Mock(replica=Mock(leads=True, node=Mock(log=log, term=2, config=stage.node.config)))
+    loop.replica.io.machine.owner.return_value = None
     identity = StreamIdentity(
         authenticator, Database(loop), Caller(ANN.name, ANN.number, ANN.since)
     )

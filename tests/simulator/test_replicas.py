@@ -65,6 +65,8 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
         Turn.VACUUM
     }
     assert sum(outcome.vacuums for outcome in outcomes) > 5
+    maintenance = {ending for outcome in outcomes for ending in outcome.maintenance}
+    assert maintenance >= {"handover", "vacuum"}
     endings = sum((outcome.concurrent_commits for outcome in outcomes), Counter[str]())
     assert set(endings) == {
         "succeeded",
@@ -98,6 +100,14 @@ def test_guarantees_hold_in_directed_scenario(scenario: Scenario, seed: int) -> 
     """A scenario that failed without its bug would appear to detect the bug."""
     outcome = simulate(seed, scenario=scenario)
     assert outcome.failure is None, outcome.details
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", [Scenario.LEADER_CRASH_IN_VACUUM, Scenario.STOP_IN_VACUUM])
+def test_interrupted_vacuum_finishes(scenario: Scenario) -> None:
+    outcome = simulate(DEFAULT_SEED, scenario=scenario)
+    assert outcome.failure is None, outcome.details
+    assert outcome.maintenance["vacuum"]
 
 
 @pytest.mark.slow

@@ -13,9 +13,16 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.restore import sibling_path
 from raftsql.raft.messages import InstallSnapshot, NodeId, SnapshotMeta
+from raftsql.raft.node import Node
+from raftsql.replica.files.compaction import LogCompaction
+from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.files.file_store import FileStore, free
-from raftsql.replica.files.install import FetchedSnapshot, FileMissing
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot, FileMissing
+from raftsql.replica.files.stores import Stores
+from raftsql.replica.metrics import NodeMetrics
+from raftsql.replica.repair.rules import Repair
+from raftsql.replica.replica import Replica
+from raftsql.replica.transport import Receive
 from raftsql.sql.commands import Restore
 from raftsql.util.clock import until
 from raftsql.util.threads import JobThread
@@ -24,24 +31,27 @@ from raftsql.util.threads import JobThread
 class DatabaseFiles:
     """Copies the database, and stores the files that other nodes fetch."""
 
-    def __init__(self, loop: ReplicaLoop) -> None:
-        self._loop = loop
+    def __init__(
+        self, replica: Replica, stores: Stores, installer: DatabaseInstaller, disk_space: DiskSpace
+    ) -> None:
+        self._node, self._now_ms, self._stores = replica.node, replica.io.now_ms, stores
+        self._installer, self._disk_space = installer, disk_space
         self.is_restoring = False
         """Whether this leader is preparing a restore, which a change of leader would abort."""
 
     @property
     def directory(self) -> Path:
         """The data directory, in which callers may create temporary files."""
-        return self._loop.stores.datadir.directory
+        return self._stores.datadir.directory
 
     @property
     def restores(self) -> FileStore:
         """The store in which a RESTORE entry expects to find its file."""
-        return self._loop.installer.file_store
+        return self._installer.file_store
 
     def available_bytes(self) -> int:
         """Return the free disk space that exceeds the reserve."""
-        return shutil.disk_usage(self.directory).free - self._loop.disk_space.reserve_bytes
+        return shutil.disk_usage(self.directory).free - self._disk_space.reserve_bytes
 
     def copy(self, target: Path, on_progress: Callable[[int], None]) -> int:
         """Copy the database to `target`, and return the index of the last entry that it includes.
@@ -53,7 +63,7 @@ class DatabaseFiles:
             JobCancelled: The database is being replaced.
             OSError: The copy would leave too little disk space for the log.
         """
-        return self._loop.installer.copy_database(target, on_progress).last.index
+        return self._installer.copy_database(target, on_progress).last.index
 
     async def wait_for_earlier_restores(self, index: int) -> None:
         """Wait until the log is applied up to `index`. Call this before adding to `restores`.
@@ -61,7 +71,7 @@ class DatabaseFiles:
         Applying a RESTORE entry consumes the entry's file. Without the wait, an earlier restore of
         the same file could consume the new copy. Raises FileMissing if this node is stuck.
         """
-        node = self._loop.node
+        node = self._node
         await until(lambda: node.log.applied >= index or node.is_stuck, math.inf)
         if node.log.applied < index:
             raise FileMissing("this node is waiting for a repair")
@@ -71,12 +81,11 @@ class DatabaseFiles:
 
         Raises FileMissing, JobCancelled or OSError.
         """
-        loop = self._loop
-        is_snapshot = loop.installer.snapshots.held(file) is not None
-        store = loop.installer.snapshots if is_snapshot else self.restores
+        is_snapshot = self._installer.snapshots.held(file) is not None
+        store = self._installer.snapshots if is_snapshot else self.restores
         data = await asyncio.to_thread(self._read_part, store, file, offset, size)
         if is_snapshot:
-            loop.node.report_snapshot_progress(peer, loop.now_ms())
+            self._node.report_snapshot_progress(peer, self._now_ms())
         return data
 
     def _read_part(self, store: FileStore, file: Restore, offset: int, size: int) -> bytes:
@@ -86,7 +95,7 @@ class DatabaseFiles:
         including SQLite's locks. The file is therefore opened and closed for each chunk, inside a
         background job. The node waits for background jobs to finish before it installs a database.
         """
-        with self._loop.installer.jobs.run():
+        with self._installer.jobs.run():
             path = store.held(file)
             if path is None:
                 raise FileMissing("this node does not have the file")
@@ -109,8 +118,22 @@ class RaftSnapshot(NamedTuple):
 class Snapshots:
     """The replica's side of a snapshot transfer. The caller moves the bytes."""
 
-    def __init__(self, loop: ReplicaLoop) -> None:
-        self._loop = loop
+    def __init__(
+        self,
+        node: Node,
+        stores: Stores,
+        installer: DatabaseInstaller,
+        compaction: LogCompaction,
+        repair: Repair,
+        metrics: NodeMetrics,
+        *,
+        receive: Receive,
+        wake: Callable[[], None],
+        read_failed: Callable[[BaseException], None],
+    ) -> None:
+        self._node, self._stores, self._installer = node, stores, installer
+        self._compaction, self._repair, self._metrics = compaction, repair, metrics
+        self._receive, self._wake, self._read_failed = receive, wake, read_failed
         self._copier = JobThread("copy")
         """The thread that copies the database. Using a single thread ensures that only one copy
         runs at a time, even if a caller is canceled."""
@@ -121,7 +144,7 @@ class Snapshots:
     @property
     def store(self) -> FileStore:
         """The store for outgoing and incoming snapshots."""
-        return self._loop.installer.snapshots
+        return self._installer.snapshots
 
     # Sending.
 
@@ -131,27 +154,26 @@ class Snapshots:
         This node's log contains every entry after the snapshot. The file is kept for as long as
         other nodes are fetching it. Raises FileMissing, JobCancelled, apsw.Error or OSError.
         """
-        loop = self._loop
-        if loop.machine.applied.index < index:
+        if self._stores.machine.applied.index < index:
             raise FileMissing(f"entry {index} has not been applied on this node")
         try:
-            return await self._copier.run(self._create, max(index, loop.node.log.base.index))
+            return await self._copier.run(self._create, max(index, self._node.log.base.index))
         except StateMachineStopped as error:
-            loop.read_failed(error)
+            self._read_failed(error)
             raise FileMissing(str(error)) from error
 
     def _create(self, index: int) -> RaftSnapshot:
-        loop, store = self._loop, self.store
-        machine = loop.machine
+        store = self.store
+        machine = self._stores.machine
         if self._latest is not None:
             source, snapshot = self._latest
             is_held = store.verified(snapshot.file) is not None
             if source is machine and snapshot.meta.last.index >= index and is_held:
                 return snapshot
         path = store.place("copy")
-        snapshot = RaftSnapshot(loop.installer.copy_database(path), store.adopt(path))
+        snapshot = RaftSnapshot(self._installer.copy_database(path), store.adopt(path))
         self._latest = machine, snapshot
-        loop.node_metrics.snapshots_taken += 1
+        self._metrics.snapshots_taken += 1
         return snapshot
 
     async def send(self, peer: NodeId, deliver: Callable[[RaftSnapshot], Awaitable[None]]) -> None:
@@ -159,36 +181,35 @@ class Snapshots:
 
         Raises the errors of `create` and `deliver`. Whatever the outcome, call `resume` afterward.
         """
-        loop = self._loop
-        needed = loop.log_compaction.sent_snapshots
-        needed[peer] = loop.node.log.base.index  # Pin the log until the snapshot's index is known.
+        needed = self._compaction.sent_snapshots
+        needed[peer] = self._node.log.base.index  # Pin the log until the snapshot's index is known.
         try:
             snapshot = await self.create()
             needed[peer] = snapshot.meta.last.index
             await deliver(snapshot)
         except Exception:
             needed.pop(peer, None)
-            loop.node_metrics.snapshots_failed += 1
+            self._metrics.snapshots_failed += 1
             raise
-        loop.node_metrics.snapshots_sent += 1
+        self._metrics.snapshots_sent += 1
 
     def resume(self, peer: NodeId) -> None:
         """Resume replication to `peer`. If it still needs a snapshot, the replica asks again."""
-        self._loop.node.report_snapshot(peer)
-        self._loop.wake()
+        self._node.report_snapshot(peer)
+        self._wake()
 
     # Receiving.
 
     def check_needed(self, snapshot: RaftSnapshot, term: int) -> None:
         """Raise FileMissing if this node doesn't need a leader's snapshot, or can't install it."""
-        node = self._loop.node
+        node = self._node
         if term < node.term:
             raise FileMissing(f"stale term {term}: this node is in term {node.term}")
         if snapshot.meta.last.index <= node.log.committed:
             raise FileMissing(
                 f"this node has already committed the log up to index {node.log.committed}"
             )
-        if self._loop.repair.rejects_snapshots:
+        if self._repair.rejects_snapshots:
             raise FileMissing(
                 "this node is stuck, and keeps its data until a majority or an operator decides"
             )
@@ -203,7 +224,7 @@ class Snapshots:
         has asked for. This method must run in a thread. Raises OSError.
         """
         suffix = "-received" if from_leader else "-substitute"
-        target = sibling_path(self._loop.stores.database, suffix)
+        target = sibling_path(self._stores.database, suffix)
         self.store.take(snapshot.file, target)
         return FetchedSnapshot(target, snapshot.meta.last)
 
@@ -211,8 +232,7 @@ class Snapshots:
         self, leader: NodeId, term: int, meta: SnapshotMeta, received: FetchedSnapshot
     ) -> None:
         """Start installing the leader's snapshot, or delete it if Raft no longer needs it."""
-        loop = self._loop
-        loop.installer.received = received
-        loop.receive(leader, [InstallSnapshot(term, meta)])
-        if loop.node.installing != meta:  # For example, another leader has sent the entries.
+        self._installer.received = received
+        self._receive(leader, [InstallSnapshot(term, meta)])
+        if self._node.installing != meta:  # For example, another leader has sent the entries.
             await asyncio.to_thread(free, received.path)

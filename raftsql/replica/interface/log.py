@@ -8,7 +8,10 @@ from typing import NamedTuple
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import Entry, Position
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.raft.node import Node
+from raftsql.replica.files.background_jobs import BackgroundJobs
+from raftsql.replica.files.compaction import LogCompaction
+from raftsql.replica.files.stores import Stores
 from raftsql.replica.requests import RequestError
 from raftsql.sql.access import Access
 from raftsql.sql.commands import ErrorCode
@@ -27,9 +30,10 @@ class AppliedEntries(NamedTuple):
 class ReplicatedLog:
     """This node's copy of the Raft log."""
 
-    def __init__(self, loop: ReplicaLoop) -> None:
-        self._loop = loop
-        self._node = loop.node
+    def __init__(
+        self, node: Node, stores: Stores, jobs: BackgroundJobs, compaction: LogCompaction
+    ) -> None:
+        self._node, self._stores, self._jobs, self._compaction = node, stores, jobs, compaction
 
     @property
     def base_index(self) -> int:
@@ -73,9 +77,9 @@ class ReplicatedLog:
             EntriesCompacted: The log no longer has the first of these entries.
             JobCancelled: The database is being replaced.
         """
-        stores = self._loop.stores
+        stores = self._stores
         with (
-            self._loop.installer.jobs.run(),
+            self._jobs.run(),
             closing(open_connection(stores.database, ConnectionKind.SERVICE)) as reader,
         ):
             applied, clock_ms = system_tables.position(reader)
@@ -86,14 +90,14 @@ class ReplicatedLog:
 
     def retain_after(self, index: int | None) -> None:
         """Keep the entries after `index` while the log's size allows. None releases them."""
-        self._loop.log_compaction.archived = index
+        self._compaction.archived = index
 
     async def compact(self) -> Position:
         """Compact the log now, and return the position up to which the database is durable.
 
         Raises RequestError.
         """
-        compacting = self._loop.log_compaction.compact()
+        compacting = self._compaction.compact()
         if compacting is None:
             raise RequestError(ErrorCode.OVERLOADED, "log compaction is already in progress")
         durable = await compacting

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from raftsql.engine.queries.reader import ConnectionCounters, Page
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings
 
@@ -65,8 +65,8 @@ class _CommitObserver:
 class Proposals:
     """Submits the node's own requests. Each coroutine raises RequestError if its request fails."""
 
-    def __init__(self, loop: ReplicaLoop) -> None:
-        self._loop = loop
+    def __init__(self, replica: Replica, wake: Callable[[], None]) -> None:
+        self._replica, self._now_ms, self._wake = replica, replica.io.now_ms, wake
 
     async def apply(
         self,
@@ -99,11 +99,11 @@ class Proposals:
     async def _submit(
         self, write: Write, reply: FutureReply, preemption: Preemption | None
     ) -> tuple[int, bytes]:
-        self._loop.replica.write(write)
-        self._loop.wake()
+        self._replica.write(write)
+        self._wake()
         if preemption is None:
             return await reply.future
-        timer = self._loop.loop.call_later(
+        timer = asyncio.get_running_loop().call_later(
             preemption.after_seconds, self._unlock, preemption.reason
         )
         try:
@@ -117,14 +117,14 @@ class Proposals:
         Raft rejects its pending reads whenever the leader changes, even in a planned transfer. The
         read is therefore repeated until a leader confirms it or `seconds` have passed.
         """
-        deadline_ms = self._loop.now_ms() + int(seconds * 1000)
+        deadline_ms = self._now_ms() + int(seconds * 1000)
         while True:
             reply = FutureReply()
             read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
             try:
                 return await self._read(read, reply)
             except RequestError as error:
-                is_late = self._loop.now_ms() + RETRY_MS >= deadline_ms
+                is_late = self._now_ms() + RETRY_MS >= deadline_ms
                 if error.error_code is not ErrorCode.NOT_LEADER or is_late:
                     raise
             await asyncio.sleep(RETRY_MS / 1000)
@@ -137,14 +137,14 @@ class Proposals:
         return await self._read(read, reply)
 
     async def _read(self, read: Read, reply: FutureReply) -> bytes:
-        self._loop.replica.read(read)
-        self._loop.wake()
+        self._replica.read(read)
+        self._wake()
         _, rows = await reply.future
         return rows
 
     def _unlock(self, reason: str) -> None:
-        self._loop.replica.scheduler.abort_open_transaction(reason)
-        self._loop.wake()
+        self._replica.scheduler.abort_open_transaction(reason)
+        self._wake()
 
     def _deadline_ms(self, seconds: float) -> int:
-        return self._loop.now_ms() + int(seconds * 1000) if seconds else 0
+        return self._now_ms() + int(seconds * 1000) if seconds else 0

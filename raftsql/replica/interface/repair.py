@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 from typing import Final
 
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.checksum import Checksum
 from raftsql.raft.messages import NodeId
-from raftsql.replica.files.background_jobs import NoChecksum
+from raftsql.replica.files.background_jobs import Checksums, NoChecksum
 from raftsql.replica.health import RepairStatus
 from raftsql.replica.interface.proposals import Preemption, Proposals
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair.rules import Report
+from raftsql.replica.repair.rules import Repair, Report
+from raftsql.replica.repair.runner import RepairRunner
+from raftsql.replica.replica import Replica
 from raftsql.sql.commands import CommandKind, encode
 from raftsql.util.clock import until
 
@@ -29,15 +31,23 @@ KEEP_DATA_PREEMPTION: Final = Preemption(2.0, "the cluster is being repaired")
 class Repairs:
     """The checksums and the repair state of this node's database."""
 
-    def __init__(self, loop: ReplicaLoop, proposals: Proposals) -> None:
-        self._loop = loop
-        self._proposals = proposals
+    def __init__(
+        self,
+        replica: Replica,
+        repair: Repair,
+        runner: RepairRunner,
+        checksums: Checksums,
+        proposals: Proposals,
+        read_failed: Callable[[BaseException], None],
+    ) -> None:
+        self._node, self._io, self._repair, self._runner = replica.node, replica.io, repair, runner
+        self._checksums, self._proposals, self._read_failed = checksums, proposals, read_failed
 
     # Comparing replicas.
 
     async def checksum(self, index: int) -> Checksum:
         """Wait for the VERIFY entry at `index`, and return its checksum. Raises NoChecksum."""
-        checksums, node = self._loop.installer.checksums, self._loop.node
+        checksums, node = self._checksums, self._node
 
         def is_reached() -> bool:
             return checksums.has(index) or node.log.applied >= index
@@ -50,44 +60,44 @@ class Repairs:
     @property
     def corruption(self) -> DatabaseCorrupted | None:
         """The corruption that a checksum has found, if any."""
-        return self._loop.installer.checksums.corruption
+        return self._checksums.corruption
 
     @property
     def verified_index(self) -> int:
         """The index of the last VERIFY entry that this process has applied, or 0."""
-        return self._loop.installer.checksums.newest
+        return self._checksums.newest
 
     @property
     def seconds_since_verified(self) -> float:
         """The time since the last VERIFY entry, or since this process started."""
-        return time.monotonic() - self._loop.installer.checksums.newest_at
+        return time.monotonic() - self._checksums.newest_at
 
     @property
     def differed_index(self) -> int:
         """The latest index at which any node is known to have differed from a majority, or 0."""
-        return self._loop.repair.differed_at
+        return self._repair.differed_at
 
     @property
     def kept_index(self) -> int:
         """The index of the last operator's choice that this database includes, or 0."""
-        return self._loop.machine.kept_index
+        return self._io.machine.kept_index
 
     # Repairing.
 
     def status(self) -> RepairStatus:
-        return self._loop.repair.status()
+        return self._repair.status()
 
     def report_comparison(self, report: Report) -> bool:
         """Start a repair if this node differs from the majority. Return whether one started."""
-        return self._loop.repair_runner.handle_report(report)
+        return self._runner.handle_report(report)
 
     def report_corruption(self, error: DatabaseCorrupted) -> None:
         """Start a repair, or stop the replica if no other node has a copy."""
-        self._loop.read_failed(error)
+        self._read_failed(error)
 
     def allow_election(self) -> None:
         """Let this node campaign even if it is stuck, until the cluster has a leader."""
-        self._loop.node.allow_campaign()
+        self._node.allow_campaign()
 
     async def keep_data(self, node: NodeId) -> int:
         """On the leader, commit the choice to keep the data of `node`, and return its log index.

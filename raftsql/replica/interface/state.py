@@ -6,7 +6,8 @@ from functools import lru_cache
 
 from raftsql.raft import membership
 from raftsql.raft.messages import NodeId
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.repair.rules import Repair
+from raftsql.replica.replica import Replica
 from raftsql.sql.access import Access
 from raftsql.sql.commands import Metadata
 
@@ -14,14 +15,14 @@ from raftsql.sql.commands import Metadata
 class AppliedState:
     """Users, sessions and other facts as of the last entry that this node has applied."""
 
-    def __init__(self, loop: ReplicaLoop) -> None:
-        self._loop = loop
-        self._node = loop.node
+    def __init__(self, replica: Replica, repair: Repair) -> None:
+        self._replica, self._node, self._io = replica, replica.node, replica.io
+        self._repair = repair
 
     @property
     def access(self) -> Access:
         """The users and grants, including committed changes that a stuck node could not apply."""
-        return self._loop.repair.access
+        return self._repair.access
 
     @property
     def has_joined(self) -> bool:
@@ -29,7 +30,7 @@ class AppliedState:
 
         If so, `access` contains every user who was created before the node joined.
         """
-        return _lists(self._loop.machine.membership, self._node.id)
+        return _lists(self._io.machine.membership, self._node.id)
 
     @property
     def includes_earlier_terms(self) -> bool:
@@ -39,20 +40,20 @@ class AppliedState:
 
     @property
     def cluster_version(self) -> int:
-        return self._loop.machine.cluster.version
+        return self._io.machine.cluster.version
 
     @property
     def metadata(self) -> Metadata:
-        return self._loop.machine.metadata
+        return self._io.machine.metadata
 
     @property
     def clock_ms(self) -> int:
         """The timestamp of the latest command."""
-        return self._loop.machine.clock_ms
+        return self._io.machine.clock_ms
 
     def session_owner(self, session: int) -> int | None:
         """Return the number of a session's user (0 for no user), or None for an unknown session."""
-        return self._loop.machine.owner(session)
+        return self._io.machine.owner(session)
 
     def is_future_session(self, session: int) -> bool:
         """Return whether this node leads, and has not issued this session number yet.
@@ -62,15 +63,15 @@ class AppliedState:
         """
         log = self._node.log
         is_own = log.term(session) in (None, self._node.term)
-        return self._loop.replica.leads and session > log.applied and is_own
+        return self._replica.leads and session > log.applied and is_own
 
     def has_session(self, nonce: bytes) -> bool:
         """Return whether the session that was opened with `nonce` is still open."""
-        return self._loop.machine.sessions.has_nonce(nonce)
+        return self._io.machine.sessions.has_nonce(nonce)
 
     def stored_result(self, session: int, sequence: int) -> bytes | None:
         """Return the committed result of a session's write with this number, if there is one."""
-        return self._loop.machine.sessions.stored_result(session, sequence)
+        return self._io.machine.sessions.stored_result(session, sequence)
 
 
 @lru_cache(maxsize=1)

@@ -44,12 +44,14 @@ def main() -> int:
     started = time.perf_counter()
     failed = counts = transactions = reads = snapshots = crashes = mixed_commits = 0
     concurrent_commits: Counter[str] = Counter()
+    maintenance: Counter[str] = Counter()
     run = partial(simulate, trace=options.verbose and single_seed, **modes)
     for outcome in parallel_map(run, seeds, 1 if single_seed else options.jobs):
         concurrent_commits += outcome.concurrent_commits
         counts, transactions = counts + outcome.counts, transactions + outcome.transactions
         reads, snapshots = reads + outcome.reads, snapshots + outcome.snapshots
         crashes += outcome.crashes
+        maintenance += outcome.maintenance
         mixed_commits += outcome.mixed_commits.total()
         if outcome.failure is not None:
             failed += 1
@@ -64,6 +66,7 @@ def main() -> int:
     endings = ", ".join(f"{count} {ending}" for ending, count in concurrent_commits.most_common())
     print(f"COMMITs of concurrent transactions: {endings or 'none'}")
     print(f"Commits that were pending with the other kind of writer: {mixed_commits}")
+    print(f"Maintenance: {dict(maintenance)}")
     return 1 if failed else 0
 
 

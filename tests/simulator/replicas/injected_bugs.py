@@ -25,12 +25,16 @@ from raftsql.engine.writes.uncommitted import Executed, UncommittedWork
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
+from raftsql.replica.handover import Handover
 from raftsql.replica.health import RepairStatus
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
+from raftsql.replica.vacuum import LocalVacuum, VacuumStatus
+from raftsql.replica.vacuum_round import VacuumRound
 from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.scheduler import TransactionScheduler
 from raftsql.sql.commands import (
     ErrorCode,
     Failed,
@@ -226,6 +230,17 @@ REPAIR_BUGS: dict[str, Patch] = {
 }
 """Bugs that are detectable only if the simulation corrupts a node's data."""
 
+
+def _transfers_at_once(self: Handover) -> None:
+    self._node.transfer_leadership(self.successor)
+
+
+def _obeys_any_leader(self: LocalVacuum, index: int, term: int, *, start: bool) -> VacuumStatus:
+    return _respond(self, index, self._node.term, start=start)
+
+
+_respond = LocalVacuum.respond
+
 BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
         PendingReads, "_wait", _reads_do_not_wait,
@@ -268,6 +283,14 @@ BUGS: dict[str, Patch] = {
     ),
     "a failure is not logged for its session": (UncommittedWork, "append", _forgets_failures),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
+    "a planned successor takes over during a replay": (Handover, "_transfer", _transfers_at_once),
+    "a failed handover leaves the write lock closed": (
+        TransactionScheduler, "reopen", _does_nothing,
+    ),
+    "a node starts VACUUM for a former leader": (LocalVacuum, "respond", _obeys_any_leader),
+    "the handover of a VACUUM rolls back a long write": (
+        VacuumRound, "_is_in_long_write", lambda _: False,
+    ),
     **CHUNK_BUGS,
     **REPAIR_BUGS,
 }  # fmt: skip
@@ -287,6 +310,10 @@ SCENARIOS: dict[str, Scenario] = {
     "a transaction's reads are not validated against a batch in flight": Scenario.CONTENTION,
     "a stuck node with a longer log never campaigns": Scenario.STUCK_SUCCESSOR,
     "a stuck leader keeps its leadership": Scenario.STUCK_SUCCESSOR,
+    "a planned successor takes over during a replay": Scenario.SLOW_SUCCESSOR,
+    "a failed handover leaves the write lock closed": Scenario.SUCCESSOR_CRASH,
+    "a node starts VACUUM for a former leader": Scenario.LATE_VACUUM_START,
+    "the handover of a VACUUM rolls back a long write": Scenario.LONG_WRITE_IN_VACUUM,
 }
 """The directed scenarios for bugs that random faults rarely reveal."""
 
@@ -294,12 +321,14 @@ KNOWN_SEEDS: dict[str, int] = {
     "a retried write is applied again": 5,
     "a write with an unknown outcome is reported as failed": 15,
     "a COMMIT is acknowledged before a majority has it": 7,
-    "a new leader executes before it has applied its log": 7,
-    "a write is acknowledged before it is committed": 3,
+    "a new leader executes before it has applied its log": 1,
+    "a write is acknowledged before it is committed": 2,
     "a deposed leader does not roll back": 1,
-    "the chunks of a deposed leader are applied": 1,
+    "the chunks of a deposed leader are applied": 3,
+    "a stale read reports the wrong age": 5,
+    "a stuck node copies from a minority": 2,
     "a node that copied an entry counts toward the majority": 6,
-    "a snapshot from the leader overwrites a stuck node": 6,
+    "a snapshot from the leader overwrites a stuck node": 18,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
 

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import count, pairwise, repeat
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Detour, Diverged
@@ -33,14 +33,17 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.files.stores import bootstrap_cluster, open_node, reconcile_journal
 from raftsql.replica.health import Health
+from raftsql.replica.journal_writer import write_save
 from raftsql.replica.repair.rules import Fault as RepairFault
 from raftsql.replica.repair.rules import Fetch, Reopen, Repair, Report, Wait
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
+from raftsql.replica.vacuum import _Work
+from raftsql.replica.vacuum_round import VacuumRound
 from raftsql.replica.write_queue.lock import Turn
 from raftsql.sql.commands import Failed, encode
 from raftsql.sql.cost import Obstacle
-from raftsql.storage.datadir import RepairRecord
+from raftsql.storage.datadir import DataDir, RepairRecord
 from raftsql.storage.journal import Journal
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 from tests.simulator.replicas.builds import BUILDS, BuildStateMachine
@@ -99,6 +102,8 @@ class Process:
         self._saved_record = RepairRecord()
         self.checked_after = 0
         """The database has all entries after this index from its own, compared replay."""
+        self.highest_applied = 0
+        """The highest index that this node has reported as applied. The value survives crashes."""
         self._stuck_at = 0
         """The entry at which the node last got stuck. The value survives crashes."""
 
@@ -109,10 +114,19 @@ class Process:
         """Whether the node considers itself the leader."""
         return self.replica is not None and self.replica.leads
 
+    @property
+    def term(self) -> int:
+        return 0 if self.node is None else self.node.term
+
+    @property
+    def is_vacuuming(self) -> bool:
+        return self.replica is not None and self.replica.vacuum._work is not _Work.NONE
+
     def start(self) -> None:
         """Start or restart the node from its files."""
         self.incarnation += 1
-        self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+        self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None], int]] = deque()
+        self.rounds: dict[int, VacuumRound] = {}
         self._working = False
         self._timer = 0
         self.record = copy(self._saved_record)
@@ -130,7 +144,7 @@ class Process:
         self.repair = Repair(self.replica, self.record)
         self.replica.commits.batch_size = 2  # There are few clients.
         self.sim.record("start", self.id, self.machine.applied.index)
-        self._later(SWEEP_US, self._sweep)
+        self.later(SWEEP_US, self._sweep)
         self.pump()
 
     def crash(self) -> None:
@@ -188,7 +202,7 @@ class Process:
         except PowerLoss:
             self.sim.crashed(self)
 
-    def _later(self, delay_us: int, call: Callable[[], None]) -> None:
+    def later(self, delay_us: int, call: Callable[[], None]) -> None:
         self.sim.timeline.after(delay_us, self.post, self.incarnation, call)
 
     def pump(self) -> None:
@@ -203,11 +217,12 @@ class Process:
             return
         if not (self.replica.leads or self._jobs or self.replica.suspended):
             assert not self.machine.in_transaction, f"rollback: follower {self.id} has open writes"
+        self.sim.maintenance.check_lock(self)
         for earlier, later in pairwise(self.replica.commits._commits):
             if Turn.BATCH in (earlier.turn, later.turn):
                 self.sim.mixed_commits[later.proposal.term, later.last] = later.turn
         self._timer += 1
-        wait_us = self.clock.wait_us(int(min(self.node.tick_at, self.replica.apply_at)))
+        wait_us = self.clock.wait_us(int(min(self.node.tick_at, self.replica.wake_at)))
         self.sim.timeline.after(wait_us, self._wake, self.incarnation, self._timer)
 
     def _wake(self, incarnation: int, timer: int) -> None:
@@ -216,7 +231,7 @@ class Process:
 
     def _sweep(self) -> None:
         assert self.replica is not None
-        self._later(SWEEP_US, self._sweep)
+        self.later(SWEEP_US, self._sweep)
         self.replica.expire(work=OwnWork.SOME if self._working else OwnWork.NONE)
         self.repair.read_ahead()
         if not self.replica.leads and self.rng.random() < 0.2:
@@ -248,13 +263,16 @@ class Process:
     # The I/O interface that the replica calls.
 
     def send(self, messages: Sequence[Envelope]) -> None:
+        assert self.node is not None
+        self.highest_applied = max(self.highest_applied, self.node.log.applied)
         for envelope in messages:
+            self.sim.maintenance.check_sent(self, envelope)
             self.sim.network.send(envelope)
 
     def save(self, save: Save) -> bool:
         """Schedule a save, which may be interrupted by a power loss."""
         duration_us = self.sim.disk_us() + self._sickness_us()
-        self._later(duration_us, lambda: self._save(save, duration_us // MS))
+        self.later(duration_us, lambda: self._save(save, duration_us // MS))
         return False
 
     def _sickness_us(self) -> int:
@@ -271,15 +289,17 @@ class Process:
             CHUNK_POWER_LOSS_PROBABILITY if has_chunks else self.sim.power_loss_probability
         ):
             self.files.fail_at(self.rng.randrange(1, 5), Fault.POWER)
-        if save.reset is not None:
-            self.journal.reset(save.reset, save.state)
-            if self._installed_position == save.reset:
-                self._installed_position = None
-        if save.state is not None or save.entries:
-            self.journal.save(save.state, save.entries)
+        write_save(save, self.journal, cast("DataDir", self))
         self.files.forget_faults()
         assert self.replica is not None
         self.replica.saved(save, duration_ms)
+
+    def remove_install_marker(self, position: Position) -> None:
+        if self._installed_position == position:
+            self._installed_position = None
+
+    def probe_disk(self) -> None:
+        pass
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
         """Apply entries in order with the other database jobs."""
@@ -309,7 +329,12 @@ class Process:
         self.checksums[entry.index] = checksum_file(self.database, cluster=True)
 
     def on_database(
-        self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
+        self,
+        job: Callable[[], Any],
+        done: Callable[[Any], None] = lambda _: None,
+        *,
+        short: bool,
+        duration_us: int = 0,
     ) -> Any:
         """Run a database job, either inline or after the queued jobs.
 
@@ -320,7 +345,7 @@ class Process:
         if short and self.rng.random() < 0.5:
             with suppress(Detour):
                 return self.run_plain(job)
-        self._queue(job, done)
+        self._queue(job, done, self.sim.vacuum_us if job == self.vacuum else duration_us)
         return None
 
     def run_plain(self, job: Callable[[], Any]) -> Any:
@@ -333,8 +358,10 @@ class Process:
             self._queue(partial(_raise, error), lambda _: None)
             raise Detour(Obstacle.FAILS) from error
 
-    def _queue(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        self._jobs.append((job, done))
+    def _queue(
+        self, job: Callable[[], Any], done: Callable[[Any], None], added_us: int = 0
+    ) -> None:
+        self._jobs.append((job, done, added_us))
         self._start_work()
 
     def _run_job(self, job: Callable[[], Any]) -> Any:
@@ -351,12 +378,13 @@ class Process:
         if self._jobs and not self._working:
             self._working = True
             is_delayed = self.disk_delay_us > SLOW_DISK_US  # Only a hang affects every job.
-            self._later(self.sim.apply_us() + is_delayed * self._sickness_us(), self._work)
+            added_us = self._jobs[0][2] + is_delayed * self._sickness_us()
+            self.later(self.sim.apply_us() + added_us, self._work)
 
     def _work(self) -> None:
         if not self._jobs:
             return  # A repair discarded the queued jobs.
-        job, done = self._jobs.popleft()
+        job, done, _ = self._jobs.popleft()
         self._working = False
         try:
             result = self._run_job(job)
@@ -462,7 +490,7 @@ class Process:
         self._save_record()
         if self.node.installing is not None:
             self.node.install_failed()
-        self._later(self.sim.apply_us(), partial(self._repair_step, fault))
+        self.later(self.sim.apply_us(), partial(self._repair_step, fault))
 
     def _repair_step(self, fault: RepairFault) -> None:
         if self.repair.fault is not fault:
@@ -487,7 +515,7 @@ class Process:
                 self._save_record()
                 self._open()
                 self._finish_repair(was_replaced=False)
-        self._later(delay_us, partial(self._repair_step, fault))
+        self.later(delay_us, partial(self._repair_step, fault))
 
     def _fetch(self, source: Process, index: int) -> bool:
         """Install a copy of a peer's database.
@@ -533,7 +561,7 @@ class Process:
         if self.rng.random() < 0.5:
             self._run(reads)
         else:
-            self._later(self.sim.apply_us(), lambda: self._run(reads))
+            self.later(self.sim.apply_us(), lambda: self._run(reads))
 
     def _run(self, reads: list[Read]) -> None:
         assert self.replica is not None

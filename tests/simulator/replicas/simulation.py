@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -30,16 +31,17 @@ from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.engine.writes import chunks
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
-from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
+from raftsql.raft.messages import NO_NODE, Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.health import Health
 from raftsql.replica.write_queue.lock import Turn
 from raftsql.sql.commands import Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
-from tests.simulator.replicas import random_sql
+from tests.simulator.replicas import maintenance_scenarios, random_sql
 from tests.simulator.replicas.builds import BUILDS, CREATE_COMPUTED, EQUIVALENT_BUILDS
 from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, UPDATE_BALLAST, Client
+from tests.simulator.replicas.maintenance import Maintenance
 from tests.simulator.replicas.process import SLOW_DISK_US, Process, database_checksum
 from tests.simulator.replicas.repairs import Operator, Verifier
 from tests.simulator.timeline import MS, Clock, Timeline
@@ -51,7 +53,10 @@ CONTENTION_MS = 1_000
 RECOVERY_MS = 20_000
 REPAIR_RECOVERY_MS = 240_000
 """A recovery from corruption or different builds can take several repairs, with backoff."""
-FAULTS = ("crash", "crash", "leader", "cut", "pause", "transfer", "heal", "disk", "vacuum")
+FAULTS = (
+    "crash", "crash", "leader", "cut", "pause", "transfer", "heal", "disk", "vacuum", "handover",
+    "stop",
+)  # fmt: skip
 MAX_STEPS = 400_000
 TINY_CHUNK_BYTES = (24, 64, 160)
 NEW_BUILD_PROBABILITY = 0.4
@@ -68,6 +73,22 @@ class Scenario(Enum):
     """Batches and transactions update the same rows without a pause."""
     STUCK_SUCCESSOR = auto()
     """The leader's successor has to be a stuck node, because only those have the longest log."""
+    LEADER_CRASH_IN_VACUUM = auto()
+    STOP_IN_VACUUM = auto()
+    LATE_VACUUM_START = auto()
+    LONG_WRITE_IN_VACUUM = auto()
+    SUCCESSOR_CRASH = auto()
+    SLOW_SUCCESSOR = auto()
+
+
+MAINTENANCE_SCENARIOS = {
+    Scenario.LEADER_CRASH_IN_VACUUM: maintenance_scenarios.crash_leader_during_vacuum,
+    Scenario.STOP_IN_VACUUM: maintenance_scenarios.stop_during_vacuum,
+    Scenario.LATE_VACUUM_START: maintenance_scenarios.delay_start_of_vacuum,
+    Scenario.LONG_WRITE_IN_VACUUM: maintenance_scenarios.write_throughout_vacuum,
+    Scenario.SUCCESSOR_CRASH: maintenance_scenarios.crash_successor,
+    Scenario.SLOW_SUCCESSOR: maintenance_scenarios.replay_slowly_during_handover,
+}
 
 
 @dataclass
@@ -121,6 +142,8 @@ class Outcome:
     mixed_commits: Counter[Turn] = field(default_factory=Counter)
     """Number of batches that ran on top of a transaction, and the reverse, by kind of turn."""
     vacuums: int = 0
+    maintenance: Counter[str] = field(default_factory=Counter)
+    """Number of handovers and VACUUMs that have ended, by outcome."""
 
 
 class ReplicaSimulation:
@@ -174,6 +197,8 @@ class ReplicaSimulation:
             "slow_disk_window_ms": 400,
             "disk_recovery_ms": 500,
         }
+        self.vacuum_us = (5, 150, 600)[seed // 3 % 3] * MS
+        self.maintenance = Maintenance(self)
         self.oracle = Oracle()
         self._results: dict[int, bytes] = {}
         """The result of each write, by log index."""
@@ -347,9 +372,14 @@ class ReplicaSimulation:
             sick_us = self.rng.randrange(300, 2500) * MS
             victim.disk_delay_us = self.rng.choice([SLOW_DISK_US, sick_us])
             victim.disk_sick_until = self.timeline.now + sick_us
-        elif fault == "vacuum" and up:
-            victim = self.rng.choice(up)
-            victim.post(victim.incarnation, lambda: _vacuum(victim))
+        elif fault == "vacuum":
+            self.maintenance.vacuum()
+        elif fault == "handover" and leader is not None:
+            target = self.rng.choice([NO_NODE, *(n for n in self.processes if n != leader.id)])
+            leader.post(leader.incarnation, partial(self.maintenance.hand_over, leader, target))
+        elif fault == "stop" and up:
+            victim = leader if leader and self.rng.random() < 0.6 else self.rng.choice(up)
+            victim.post(victim.incarnation, partial(self.maintenance.stop, victim))
 
     def depose_leader(self) -> None:
         """Crash or isolate the leader, or make it transfer leadership."""
@@ -380,7 +410,7 @@ class ReplicaSimulation:
                     return
                 leader.disk_delay_us = SLOW_DISK_US
                 leader.disk_sick_until = self.timeline.now + SLOW_DISK_US
-            self._advance(5)
+            self.advance(5)
 
     def _cut(self) -> None:
         nodes = list(self.processes)
@@ -398,7 +428,7 @@ class ReplicaSimulation:
         """Run the safety phase, the liveness phase and the final checks."""
         if not self.has_random_faults:
             self._remove_chance_faults()
-        self._wait(lambda: self.leader() is not None, "a first leader")
+        self.wait(lambda: self.leader() is not None, "a first leader")
         self._prepare()
         for client in self.clients:
             client.begin()
@@ -406,9 +436,13 @@ class ReplicaSimulation:
             case Scenario.RANDOM_FAULTS:
                 self._run_random_faults()
             case Scenario.CONTENTION:
-                self._advance(CONTENTION_MS)
+                self.advance(CONTENTION_MS)
             case Scenario.STUCK_SUCCESSOR:
                 self._force_stuck_successor()
+            case _:
+                self.advance(200)
+                MAINTENANCE_SCENARIOS[self.scenario](self)
+                self.advance(500)
         self.workload_running = False
         self.power_loss_probability = 0.0
         self.network.heal()
@@ -416,17 +450,18 @@ class ReplicaSimulation:
         for process in self.processes.values():
             process.resume()
             self._restart(process)
-        self._wait(lambda: not self.active_clients, "all clients to finish")
-        self._wait(self._converged, "equal logs")
+        self.wait(lambda: not self.active_clients, "all clients to finish")
+        self.wait(lambda: self.maintenance.is_idle, "all handovers and VACUUMs to end")
+        self.wait(self._converged, "equal logs")
         if self.may_diverge:
-            self._wait(lambda: self._converged() and self._are_equal(), "equal databases")
+            self.wait(lambda: self._converged() and self._are_equal(), "equal databases")
         self._check()
 
     def _run_random_faults(self) -> None:
         self.timeline.after(MS, self._inject_fault)
         if self.may_diverge:
             self._start_operator()
-        self._advance(FAULTS_MS)
+        self.advance(FAULTS_MS)
         if self._ends_with_lost_entries:
             self._lose_leaders_last_entries()
 
@@ -440,7 +475,8 @@ class ReplicaSimulation:
         self.network.conditions = NetworkConditions.healthy()
         self.power_loss_probability = 0.0
         self._disk_us, self._apply_us, self.think_us = 5 * MS, 50, 20 * MS
-        self.clients = [Client(self, number) for number in range(6)]
+        clients = 2 if self.scenario in MAINTENANCE_SCENARIOS else 6
+        self.clients = [Client(self, number) for number in range(clients)]
         self.active_clients = set(self.clients)
 
     def _force_stuck_successor(self) -> None:
@@ -453,23 +489,33 @@ class ReplicaSimulation:
             leader.post(leader.incarnation, leader.corrupt)  # A busy node ignores this.
             return sum(p.is_repairing for p in self.processes.values()) == NODES - 1
 
-        self._wait(corrupt_until_stuck, "stuck followers")
+        self.wait(corrupt_until_stuck, "stuck followers")
         self._lose_leaders_last_entries()
         assert leader.replica is None, "scenario: the leader never had the shortest log"
         self.workload_running = False
-        self._wait(lambda: leader.leads, "the only healthy node to lead", RECOVERY_MS)
+        self.wait(lambda: leader.leads, "the only healthy node to lead", RECOVERY_MS)
         self._start_operator()
 
-    def _advance(self, ms: int) -> None:
-        self.timeline.run(self.timeline.now + ms * MS, max_steps=MAX_STEPS)
+    def settle(self) -> None:
+        """Wait until all nodes can serve, and no handover or VACUUM is in progress."""
 
-    def _wait(self, done: object, description: str, limit_ms: int = 0) -> None:
+        def is_settled() -> bool:
+            nodes = [process.node for process in self.processes.values()]
+            can_serve = all(node and node.leader and not node.impairment for node in nodes)
+            return can_serve and self.leader() is not None and self.maintenance.is_idle
+
+        self.wait(is_settled, "the maintenance to end")
+
+    def advance(self, ms: float) -> None:
+        self.timeline.run(self.timeline.now + round(ms * MS), max_steps=MAX_STEPS)
+
+    def wait(self, done: object, description: str, limit_ms: int = 0) -> None:
         assert callable(done)
         remaining_ms = limit_ms or (REPAIR_RECOVERY_MS if self.may_diverge else RECOVERY_MS)
         while not done():
             assert remaining_ms > 0, f"liveness: timed out waiting for {description}"
             remaining_ms -= 50
-            self._advance(50)
+            self.advance(50)
 
     def _prepare(self) -> None:
         money = ", ".join(f"({k}, {INITIAL_BALANCE})" for k in range(ACCOUNTS))
@@ -500,7 +546,7 @@ class ReplicaSimulation:
         self.active_clients.add(first)
         first._script = create_tables()
         first.resume(None)
-        self._wait(lambda: first not in self.active_clients, "the tables to be created")
+        self.wait(lambda: first not in self.active_clients, "the tables to be created")
 
     def _are_equal(self) -> bool:
         return len({database_checksum(p.database) for p in self.processes.values()}) == 1
@@ -579,15 +625,12 @@ def _report_snapshot_sent(sender: Process, peer: NodeId) -> None:
     sender.node.report_snapshot(peer)
 
 
-def _vacuum(process: Process) -> None:
-    assert process.replica is not None
-    process.replica.vacuum.start(process.replica.node.log.applied, leads=process.leads)
-
-
 def _transfer(leader: Process, target: NodeId) -> None:
-    assert leader.node is not None
-    with suppress(ProposalDropped):
-        leader.node.transfer_leadership(target)
+    """Transfer leadership without any preparation, as a leader does that can't serve."""
+    assert leader.replica is not None
+    if not leader.replica.handovers:
+        with suppress(ProposalDropped):
+            leader.replica.node.transfer_leadership(target)
 
 
 def simulate(
@@ -640,4 +683,5 @@ def _simulate(seed: int, scenario: Scenario, *, trace: bool, corrupt: bool, mixe
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
         details, sim.repairs, sim.forced_replays, sim.concurrent_commits,
         sim.interventions, Counter(sim.mixed_commits.values()), sim.vacuums,
+        sim.maintenance.outcomes,
     )  # fmt: skip

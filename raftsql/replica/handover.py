@@ -1,0 +1,197 @@
+"""A planned handover: a leadership transfer that disturbs the clients as little as possible.
+
+The leader keeps serving until a successor can serve, and lets short transactions finish first:
+
+    FINDING --> GRACE --> DRAINING --> TRANSFERRING --> ELECTING --> DONE
+
+An attempt that fails returns to FINDING, until the time is up. The write lock is closed to new
+transactions in DRAINING and TRANSFERRING, and in no other phase. Every phase has a deadline.
+
+A `Handover` performs no I/O. The `Replica` advances it after each input, and at its deadline.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Final, assert_never
+
+from raftsql.raft.messages import NO_NODE, Impairment, NodeId
+from raftsql.raft.node import Node
+from raftsql.raft.ready import DropReason, ProposalDropped
+from raftsql.replica.condition import describe_impairment
+from raftsql.replica.write_queue.scheduler import TransactionScheduler
+
+log = logging.getLogger("raftsql.replica")
+
+GRACE_MS = 3_000
+"""Maximum time that a handover waits for the open transactions, while new ones may still begin."""
+
+MAX_DRAIN_MS = 1_000
+"""Maximum time for which a handover then holds back new transactions, to let those finish too."""
+
+
+class Phase(Enum):
+    QUEUED = auto()
+    """The handover has not begun, for example because another one is in progress."""
+    FINDING = auto()
+    """Waiting for a voter that applies the committed entries without delay.
+
+    A voter that has just begun a long replay doesn't report an impairment yet.
+    """
+    GRACE = auto()
+    """Waiting for the transactions that were open when the successor was chosen."""
+    DRAINING = auto()
+    """Waiting for the transactions that have begun since."""
+    TRANSFERRING = auto()
+    """The Raft core is transferring the leadership."""
+    ELECTING = auto()
+    """No further attempt follows. Waiting until a leader is known."""
+    DONE = auto()
+
+
+_CLOSED_PHASES: Final = (Phase.DRAINING, Phase.TRANSFERRING)
+
+
+class Handover:
+    """Transfers the leadership to `target`, or to the best voter if `target` is NO_NODE."""
+
+    def __init__(
+        self,
+        node: Node,
+        scheduler: TransactionScheduler,
+        target: NodeId,
+        *,
+        limit_ms: int,
+        give_up: Callable[[], bool],
+        done: Callable[[str], None],
+    ) -> None:
+        """Prepare a handover. Raises ProposalDropped if this node doesn't lead, or `target` can't.
+
+        Args:
+            limit_ms: The time after which no further attempt begins.
+            give_up: Returns True once the caller no longer wants the handover.
+            done: Receives the reason why no voter has taken over, or "" if one has.
+        """
+        if node.leader != node.id:
+            raise ProposalDropped(DropReason.NOT_LEADER, node.leader)
+        if target != NO_NODE and not node.membership.is_voter(target):
+            raise ProposalDropped(DropReason.NOT_A_VOTER, node.id)
+        self._node, self._scheduler, self._target = node, scheduler, target
+        self._limit_ms, self._give_up, self._done = limit_ms, give_up, done
+        self._election_ms = 3 * node.config.election_timeout_ms
+        self.phase = Phase.QUEUED
+        self.deadline_ms = limit_ms
+        """The time at which the current phase ends at the latest."""
+        self.successor = NO_NODE
+        self.awaited = ""
+        """What the handover is waiting for, for operators, or an empty string."""
+        self._obstacle = "the transfer was canceled"
+        self._committed = 0
+        """The index that a voter must have applied to be chosen."""
+        self._earlier: set[object] = set()
+        """The transactions that were open when the successor was chosen."""
+
+    def advance(self, now_ms: int) -> bool:
+        """Begin the next phase if the current one is over, and return whether it was."""
+        phase = self._next_phase(now_ms >= self.deadline_ms, now_ms)
+        if phase is not None:
+            self._enter(phase, now_ms)
+        return phase is not None
+
+    def cancel(self) -> None:
+        """End at once. A transfer that the Raft core has begun continues."""
+        if self.phase is not Phase.DONE:
+            self._enter(Phase.DONE, self._node.now)
+
+    def _next_phase(self, is_late: bool, now_ms: int) -> Phase | None:
+        node, transactions = self._node, self._scheduler.transactions.keys()
+        gives_up = self._give_up()
+        is_over = gives_up or node.leader != node.id
+        retry = Phase.ELECTING if is_over or now_ms >= self._limit_ms else Phase.FINDING
+        match self.phase:
+            case Phase.QUEUED:
+                return retry
+            case Phase.FINDING | Phase.GRACE | Phase.DRAINING if is_over:
+                return Phase.ELECTING
+            case Phase.FINDING:
+                if self._choose_successor():
+                    return Phase.GRACE
+                if not is_late:
+                    return None
+                return retry if self._may_find_successor() else Phase.ELECTING
+            case Phase.GRACE:
+                return Phase.DRAINING if is_late or transactions.isdisjoint(self._earlier) else None
+            case Phase.DRAINING:
+                is_drained = transactions <= self._earlier and not self._scheduler.is_committing
+                return Phase.TRANSFERRING if is_late or is_drained else None
+            case Phase.TRANSFERRING:
+                has_ended = node.leader != NO_NODE and node.transferring_to == NO_NODE
+                return retry if is_late or has_ended or gives_up else None
+            case Phase.ELECTING:
+                return Phase.DONE if is_late or node.leader != NO_NODE or gives_up else None
+            case Phase.DONE:
+                return None
+            case _:
+                assert_never(self.phase)
+
+    def _enter(self, phase: Phase, now_ms: int) -> None:
+        node, config = self._node, self._node.config
+        if self.phase in _CLOSED_PHASES and phase not in _CLOSED_PHASES:
+            self._scheduler.reopen()
+        self.phase, duration_ms = phase, self._election_ms
+        match phase:
+            case Phase.FINDING:
+                self._committed = node.log.committed
+                duration_ms = config.max_lag_ms + 2 * config.heartbeat_interval_ms
+            case Phase.GRACE:
+                self._obstacle = f"node {self.successor} did not take over in time"
+                self._earlier, duration_ms = set(self._scheduler.transactions), GRACE_MS
+                if self._earlier:
+                    self._wait_for("open transactions")
+            case Phase.DRAINING:
+                self._scheduler.close()
+                duration_ms = MAX_DRAIN_MS
+            case Phase.TRANSFERRING:
+                self._transfer()
+            case Phase.DONE:
+                self.awaited = ""
+                self._done(self._obstacle if node.leader in (NO_NODE, node.id) else "")
+        self.deadline_ms = now_ms + duration_ms
+
+    def _transfer(self) -> None:
+        """Make one attempt. The successor may have to replay writes that followed its choice."""
+        try:
+            self._node.transfer_leadership(self.successor, applied=self._node.log.last.index)
+        except ProposalDropped as dropped:  # It has got stuck or lost its vote since.
+            self._obstacle = str(dropped)
+
+    def _choose_successor(self) -> bool:
+        fit = self._node.successors(applied=self._committed)
+        self.successor = next((peer for peer in fit if self._target in (NO_NODE, peer)), NO_NODE)
+        return self.successor != NO_NODE
+
+    def _may_find_successor(self) -> bool:
+        """Record why no voter can take over, and return whether waiting makes sense."""
+        node, reasons, may_recover = self._node, [], False
+        for peer, status in sorted(node.status().peers.items()):
+            if not node.membership.is_voter(peer) or self._target not in (NO_NODE, peer):
+                continue
+            # A voter whose disk is saturated by a long replay can be silent for a moment.
+            if status.last_contact_ms >= self._election_ms:
+                reasons.append(f"node {peer} is not responding")
+            else:
+                impairment = status.impairment or Impairment.BEHIND
+                reasons.append(f"node {peer} {describe_impairment(impairment)}")
+                may_recover |= impairment.is_temporary
+        self._obstacle = ", and ".join(reasons) or "there is no other voter"
+        if node.is_stuck or not may_recover:  # A stuck leader helps no client by waiting.
+            return False
+        self._wait_for(f"a successor: {self._obstacle}")
+        return True
+
+    def _wait_for(self, what: str) -> None:
+        if what != self.awaited:
+            self.awaited = what
+            log.info("the leadership transfer is waiting for %s", what)
