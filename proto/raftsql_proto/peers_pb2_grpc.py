@@ -173,7 +173,7 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Vacuum(self, request, context):
-        """Returns how far the receiver is with a VACUUM, and optionally starts the receiver's turn.
+        """Returns how far the receiver is with a VACUUM, and optionally starts the receiver's run.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -146,7 +146,7 @@ class Authenticator:
         )
         self._checks: Counter[str] = Counter()
         """The number of queued password checks for each address."""
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._queues: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """Addresses take turns in the thread, so that a flood mainly delays its own address."""
         self._dummy_verifier = scram.Verifier(
             scram.COST, scram.BLOCK, *(secrets.token_bytes(size) for size in (16, 32, 32))
@@ -281,7 +281,7 @@ class Authenticator:
         self._checks[host] += 1
         try:
             verifier = self._verifier(user)
-            async with self._turns.setdefault(host, asyncio.Lock()):
+            async with self._queues.setdefault(host, asyncio.Lock()):
                 return await self._thread.run(self.check_password, verifier.matches, password)
         finally:
             self._checks[host] -= 1

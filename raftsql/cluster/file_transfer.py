@@ -203,7 +203,7 @@ class FileTransfer:
     ) -> VacuumStatus | None:
         """Return how far a node is with a VACUUM, or None if the node doesn't respond.
 
-        If `start` is true, the node begins its turn.
+        If `start` is true, the node begins its run.
         """
         request = wire.VacuumRequest(
             hello=self._me.hello(node), term=term, index=index, start=start

@@ -3,13 +3,13 @@
 The budget sits directly on the socket, below TLS and every parser. A new protocol or endpoint is
 therefore covered without a limit of its own. Until a connection authenticates, it is a `Guest`:
 
-- **Time.** Guests are read in turns of `TURN_BYTES`, and the event loop runs at most one turn in
-  each iteration. The budget measures the CPU time of each turn, and pauses as long as necessary to
-  keep all turns within `LOOP_SHARE`.
+- **Time.** Guests are read in slots of `SLOT_BYTES`, and the event loop runs at most one slot in
+  each iteration. The budget measures the CPU time of each slot, and pauses as long as necessary to
+  keep all slots within `LOOP_SHARE`.
 - **Connections.** At most `MAX_ADMITTED` guests are read. The others wait as bare sockets.
 - **Memory.** A guest may send `MAX_BYTES` in total, and is closed after `TIMEOUT_SECONDS`.
 
-The next turn goes to the source that has used the least time. A source is a client's network on one
+The next slot goes to the source that has used the least time. A source is a client's network on one
 port. A flood therefore mainly delays its own source, and other clients and nodes can still connect.
 After a connection has authenticated, the socket is attached directly to its protocol.
 """
@@ -36,7 +36,7 @@ BURST_SECONDS: Final = 0.05
 """CPU time that guests may use without a pause, after an idle period."""
 
 MAX_PAUSE_SECONDS: Final = 0.2
-"""Maximum pause after one turn. A turn can be charged for unrelated work, such as an import or a
+"""Maximum pause after one slot. A slot can be charged for unrelated work, such as an import or a
 garbage collection."""
 
 LEDGER_BYTES: Final = 16
@@ -45,8 +45,8 @@ LEDGER_BYTES: Final = 16
 PASSWORD_SHARE: Final = 0.25
 """Maximum fraction of one core that wrong passwords may use, in all processes with one ledger."""
 
-TURN_BYTES: Final = 1 << 10
-"""Maximum number of bytes that are read from a guest in one turn, before decryption."""
+SLOT_BYTES: Final = 1 << 10
+"""Maximum number of bytes that are read from a guest in one slot, before decryption."""
 
 MAX_BYTES: Final = 64 << 10
 """Maximum number of bytes that are read from a guest in total. Further bytes wait in the kernel
@@ -92,11 +92,11 @@ class _Source:
     guests: int = 0
     waiting: deque[Guest] = field(default_factory=deque)
     readable: dict[Guest, None] = field(default_factory=dict)
-    """The admitted guests that have input, in the order of their turns."""
+    """The admitted guests that have input, in the order of their slots."""
 
 
 class Budget:
-    """Decides which guests are admitted, and when each one gets a turn."""
+    """Decides which guests are admitted, and when each one gets a slot."""
 
     def __init__(self, ledger: mmap | None = None) -> None:
         """Processes whose `ledger` is the same `LEDGER_BYTES` of memory divide one `LOOP_SHARE`."""
@@ -108,11 +108,11 @@ class Budget:
         """The admitted guests, oldest first."""
         self._waiting_count = 0
         self._used_seconds = 0.0
-        """The `used_seconds` of the source that had the last turn. An idle source advances to this
+        """The `used_seconds` of the source that had the last slot. An idle source advances to this
         value, so that it can't save up time."""
         self._paid_until = 0.0
-        """The time before which no turn may start. Later charges of other processes don't postpone
-        it, so the processes take turns."""
+        """The time before which no slot may start. Later charges of other processes don't postpone
+        it, so the processes alternate."""
         self._is_scheduled = False
 
     def add(self, guest: Guest, key: Hashable) -> None:
@@ -154,24 +154,24 @@ class Budget:
         return not guest.calls or sum(other.calls for other in self._admitted) < MAX_CALLS
 
     def charge(self, source: _Source, seconds: float) -> None:
-        """Charge CPU time to a source, and postpone the next turn accordingly."""
+        """Charge CPU time to a source, and postpone the next slot accordingly."""
         now = monotonic()
         source.used_seconds += seconds
         paid_until = max(self._ledger[0], now - BURST_SECONDS / LOOP_SHARE) + seconds / LOOP_SHARE
         self._ledger[0] = self._paid_until = min(paid_until, now + MAX_PAUSE_SECONDS)
 
     def wake(self) -> None:
-        """Schedule the next turn."""
+        """Schedule the next slot."""
         if self._is_scheduled:
             return
         self._is_scheduled = True
         loop, pause = asyncio.get_running_loop(), self._paid_until - monotonic()
         if pause > 0:
-            loop.call_later(max(pause, 0.001), self._run_turn)  # uvloop rounds to milliseconds.
+            loop.call_later(max(pause, 0.001), self._run_slot)  # uvloop rounds to milliseconds.
         else:
-            loop.call_soon(self._run_turn)
+            loop.call_soon(self._run_slot)
 
-    def _run_turn(self) -> None:
+    def _run_slot(self) -> None:
         self._is_scheduled = False
         if self._paid_until > monotonic():
             self.wake()
@@ -181,8 +181,8 @@ class Budget:
         if source is None:
             return
         self._used_seconds = source.used_seconds = max(source.used_seconds, self._used_seconds)
-        # A turn often only wakes a task, which then does the work. Callbacks run in order, so the
-        # callbacks that the turn schedules run between these two, and are charged too.
+        # A slot often only wakes a task, which then does the work. Callbacks run in order, so the
+        # callbacks that the slot schedules run between these two, and are charged too.
         loop, resumed = asyncio.get_running_loop(), list[float]()
         loop.call_soon(lambda: resumed.append(thread_time()))
         try:
@@ -202,7 +202,7 @@ class Budget:
         if source.readable:
             guest = next(iter(source.readable))
             del source.readable[guest]
-            guest.take_turn()
+            guest.use_slot()
             return
         if len(self._admitted) >= MAX_ADMITTED and (victim := self._victim()) is not None:
             victim.abort()
@@ -242,7 +242,7 @@ class PasswordBudget:
 
 
 class Guest(asyncio.BufferedProtocol):
-    """An unauthenticated connection. It passes the socket's input to a protocol in turns."""
+    """An unauthenticated connection. It passes the socket's input to a protocol in slots."""
 
     source: _Source
     """Set by `Budget.add`."""
@@ -259,7 +259,7 @@ class Guest(asyncio.BufferedProtocol):
         self.transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._input = b""
-        """The bytes that are waiting for the guest's next turn."""
+        """The bytes that are waiting for the guest's next slot."""
         self._received_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -267,7 +267,7 @@ class Guest(asyncio.BufferedProtocol):
         self._protocol = protocol
 
     def charge(self, seconds: float) -> None:
-        """Charge the estimated CPU time of work that a turn causes later or on another thread."""
+        """Charge the estimated CPU time of work that a slot causes later or on another thread."""
         self._budget.charge(self.source, seconds)
 
     def may_call(self) -> bool:
@@ -275,7 +275,7 @@ class Guest(asyncio.BufferedProtocol):
         return self._budget.allows_call(self)
 
     def mark_authenticated(self) -> None:
-        """Leave the budget. Any input that is waiting for a turn is delivered during this call."""
+        """Leave the budget. Any input that is waiting for a slot is delivered during this call."""
         if self.transport is None or not self._leave(_State.AUTHENTICATED):
             return
         # uvloop decides how to call the protocol when it starts to read.
@@ -305,7 +305,7 @@ class Guest(asyncio.BufferedProtocol):
     def admit(self) -> None:
         loop = asyncio.get_running_loop()
         self.state = _State.ADMITTED
-        self._buffer = bytearray(TURN_BYTES)
+        self._buffer = bytearray(SLOT_BYTES)
         self._timer = loop.call_later(EVICTION_AGE_SECONDS, self._become_evictable)
         self._opening = loop.create_task(self._open())
 
@@ -322,7 +322,7 @@ class Guest(asyncio.BufferedProtocol):
         self._timer = asyncio.get_running_loop().call_later(remaining, self.abort)
         self._budget.wake()
 
-    def take_turn(self) -> None:
+    def use_slot(self) -> None:
         assert self.transport is not None, "a guest with input has a transport"
         if self.transport.is_closing():
             return

@@ -135,17 +135,17 @@ class Quota:
     async def in_thread(self, job: Callable[[], T]) -> T:
         """Run a slow job in a thread, after this user's earlier jobs, and return its result.
 
-        A job can't be interrupted, so it keeps the user's turn even if the caller is canceled.
+        A job can't be interrupted, so it keeps the user's thread even if the caller is canceled.
         """
         loop = asyncio.get_running_loop()
 
-        def end_turn(_: object) -> None:
+        def release_thread(_: object) -> None:
             with suppress(RuntimeError):  # The event loop is closed.
                 loop.call_soon_threadsafe(self._thread.release)
 
         await self._thread.acquire()
         running = self._node.threads.submit(job)
-        running.add_done_callback(end_turn)
+        running.add_done_callback(release_thread)
         return await asyncio.wrap_future(running)
 
     def spend(self, seconds: float) -> float:

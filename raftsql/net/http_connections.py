@@ -2,7 +2,7 @@
 
 A request must call `mark_authenticated` to keep its connection open. Any other request, such as a
 health check, is the last one on its connection. An unauthenticated client therefore needs a new
-turn from the node's budget for every request.
+slot from the node's budget for every request.
 
 uvicorn parses everything that arrives without yielding to the event loop, and waits forever for a
 client to read. `HttpConnection` sits between the socket and uvicorn's protocol to prevent both.

@@ -80,15 +80,15 @@ class NonLeader:
     def flush(self) -> None:
         """Queue the outgoing messages that were deferred since the last call to `Node.ready`."""
 
-    def _campaign_in_turn(self, earliest: int, *skipped: NodeId) -> None:
+    def _campaign_staggered(self, earliest: int, *skipped: NodeId) -> None:
         """Campaign at `earliest`, plus a delay that differs for each voter that isn't skipped."""
         node = self.node
         others = [v for v in node.membership.voters if v not in skipped]
         if node.id not in others:
             return
         others.sort(key=lambda v: (-node.membership.members[v].priority, v))
-        turn = others.index(node.id) * node.config.down_stagger_ms
-        self.deadline = min(self.deadline, earliest + turn)
+        delay = others.index(node.id) * node.config.down_stagger_ms
+        self.deadline = min(self.deadline, earliest + delay)
         node.tick_at = min(node.tick_at, self.deadline)
 
 
@@ -170,7 +170,7 @@ class Follower(NonLeader):
         to avoid a split vote.
         """
         node = self.node
-        self._campaign_in_turn(max(node.now, node.heard_at + node.config.lease_ms), node.leader)
+        self._campaign_staggered(max(node.now, node.heard_at + node.config.lease_ms), node.leader)
 
     def replace_candidate(self, candidate: NodeId) -> None:
         """Campaign in place of a candidate whose log is behind, if the leader is silent here too.
@@ -178,7 +178,7 @@ class Follower(NonLeader):
         A spare's log is usually behind. Waiting for this node's own timeout would delay failover.
         """
         if self.node.leader != NO_NODE:
-            self._campaign_in_turn(self.node.now, self.node.leader, candidate)
+            self._campaign_staggered(self.node.now, self.node.leader, candidate)
 
     def voted(self) -> None:
         self.postpone()
@@ -368,7 +368,7 @@ class Candidate(NonLeader):
         node = self.node
         if self.pre and node.down_leader != NO_NODE:
             # A voter may have ignored the request only because it heard from the dead leader a
-            # little later than this node. Retry as soon as every other voter has had its turn.
+            # little later than this node. Retry as soon as every other voter has had its chance.
             return len(self.votes) * node.config.down_stagger_ms
         half = node.config.election_timeout_ms // 2
         return half + node.random_below(half)
@@ -408,7 +408,7 @@ class Candidate(NonLeader):
                 self.node.become_leader()
             case _ if self._is_split:
                 earliest = self.node.now + self.node.config.down_stagger_ms
-                self._campaign_in_turn(earliest, self.node.down_leader)
+                self._campaign_staggered(earliest, self.node.down_leader)
             case False:
                 self.node.become_follower(self.node.term)
             case None:

@@ -22,11 +22,11 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Batch,
     CommandKind,
     Consistency,
     Counters,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Parameters,
     Settings,
@@ -145,7 +145,7 @@ class Write(Struct, eq=False):
     term: int = 0
     """The term in which the write was proposed."""
     observer: RequestObserver | None = None
-    statement: Statement | Batch | None = None
+    statement: Statement | ExecuteMany | None = None
     """The decoded `body`, or None if the general path has to decode the body."""
     obstacle: AnyObstacle | None = None
     """The reason why the write takes the general path, or None if it may take the plain path."""

@@ -20,7 +20,7 @@ from raftsql.raft.messages import Impairment
 from raftsql.raft.node import Node
 from raftsql.replica.condition import Condition, Limitation, describe_impairment
 from raftsql.replica.write_queue.io import WriterIO
-from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import Failed
 
@@ -65,7 +65,7 @@ class _Work(Enum):
 class LocalVacuum:
     """Runs VACUUM in the writer thread. A leader holds the write lock, and keeps serving reads."""
 
-    turn = Turn.VACUUM
+    purpose = Purpose.VACUUM
 
     def __init__(
         self,
@@ -148,7 +148,7 @@ class LocalVacuum:
 
     def leadership_lost(self) -> None:
         if self._work is _Work.QUEUED:
-            self._end(skipped("lost leadership before its turn"))
+            self._end(skipped("lost leadership before it could start"))
 
     def abort(self) -> None:
         """Give up, because a repair has discarded the writer thread's jobs."""

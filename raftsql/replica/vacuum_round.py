@@ -130,7 +130,7 @@ class VacuumRound:
         me = self._node.id
         pending = [n for n, status in statuses.items() if status.state is VacuumState.PENDING]
         if statuses.get(self._started) is _SILENT:
-            self.progress = f"node {self._started} has stopped responding during its turn"
+            self.progress = f"node {self._started} has stopped responding during its run"
             if now_ms - self._started_seen_ms < MAX_WAIT_MS:
                 return None
             not_started = skipped(f"was not vacuumed, because {self.progress}")

@@ -26,8 +26,8 @@ from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, Statemen
 from raftsql.sql.commands import (
     MAX_STATEMENTS,
     SETTINGS_MASK,
-    Batch,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Many,
     Settings,
@@ -45,7 +45,7 @@ class AdmittedRequest(Struct):
     """The kind of statement. A script is DDL if it contains any DDL, and WRITE otherwise."""
     work: Work
     body: bytes
-    statements: list[Statement] | list[Batch]
+    statements: list[Statement] | list[ExecuteMany]
     info: StatementInfo
     """The statement's validation result. For a script, this field holds the result for an empty
     statement as a placeholder."""
@@ -108,7 +108,7 @@ class Admission:
                 f"request too large: {len(run.body)} bytes (maximum {MAX_BODY_BYTES}); split the "
                 "rows into several requests"
             )
-        statements: list[Statement] | list[Batch]
+        statements: list[Statement] | list[ExecuteMany]
         body = run.body
         if run.work == Work.EXECUTE:
             statement = check_statement(run.body)
@@ -129,7 +129,7 @@ class Admission:
             if info.trimmed:
                 many = Many(info.trimmed, many.rows)
                 body = encode(many)
-            statements = [Batch(many, body)] if many.rows else []
+            statements = [ExecuteMany(many, body)] if many.rows else []
             values = sum(1 + len(row or ()) for row in many.rows)
         elif run.work == Work.SCRIPT:
             return self._script(check_script(run.body))

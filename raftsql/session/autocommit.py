@@ -32,13 +32,13 @@ from raftsql.session.vacuum import VacuumResponder
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import FixedSetting, StatementKind
 from raftsql.sql.commands import (
-    Batch,
     Column,
     CommandKind,
     Consistency,
     Counters,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     OpenWriteSession,
     Settings,
@@ -266,7 +266,7 @@ def counters_of(run: frames.Run) -> Counters:
     return Counters(min(run.last_insert_rowid, MAX_ROWID), run.changes, run.total_changes)
 
 
-def _decoded_body(admitted: AdmittedRequest) -> Statement | Batch | None:
+def _decoded_body(admitted: AdmittedRequest) -> Statement | ExecuteMany | None:
     """Return the statement that a write keeps, so that the engine need not decode its body.
 
     A large write keeps none, because a second copy would stay in memory until it is committed.

@@ -58,7 +58,7 @@ class StatementRow:
     lock_idle_seconds: float = 0.0
     """The time after the statement for which a client held the write lock and sent nothing."""
     detours: int = 0
-    """The number of calls that missed the fast path."""
+    """The number of calls that took a detour."""
     detour: str = ""
     """The reason for the latest of these calls."""
     used: float = 0.0

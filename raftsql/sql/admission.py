@@ -178,7 +178,7 @@ class _CheckedStatement(Statement, array_like=True, frozen=True):
 
 
 class _CheckedMany(Many, array_like=True, frozen=True):
-    """A batch whose parameter rows are validated by the decoder."""
+    """An executemany whose parameter rows are validated by the decoder."""
 
     rows: Annotated[list[_CheckedList | _CheckedMap], msgspec.Meta(max_length=MAX_STATEMENTS)]
 

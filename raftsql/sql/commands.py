@@ -45,7 +45,7 @@ class CommandKind(IntEnum):
     WRITE = 1
     """A write or transaction that the leader has executed. The body is a `WriteBody`."""
     VACUUM = 2
-    """Identifies a VACUUM, which the nodes then run in turns. The command has no body."""
+    """Identifies a VACUUM, which the nodes then run one by one. The command has no body."""
     OPEN_SESSION = 3
     """Opens a session and returns its ID. The body is an `OpenWriteSession`."""
     EXPIRE_SESSIONS = 4
@@ -242,7 +242,7 @@ class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):
     may be truncated."""
 
 
-class Batch(msgspec.Struct, frozen=True):
+class ExecuteMany(msgspec.Struct, frozen=True):
     """An `executemany` request, both decoded and in its original encoding."""
 
     many: Many

@@ -94,7 +94,7 @@ def format_float(value: float) -> str:
 
 
 def format_column(values: Sequence[Any], null: str) -> list[str]:
-    """Format the values of a column, with a fast path for integers and printable ASCII."""
+    """Format the values of a column, with a shortcut for integers and printable ASCII."""
     kinds = set(map(type, values))
     if kinds == {int}:
         return list(map(str, values))

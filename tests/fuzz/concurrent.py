@@ -36,10 +36,10 @@ from raftsql.raft.ready import Save
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
-    Batch,
     CommandKind,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Many,
     Settings,
@@ -219,7 +219,7 @@ class Simulation:
             return
         if len(queries) > 1:
             work, body = Work.SCRIPT, encode([_statement(query) for query in queries])
-        elif isinstance(statement := _statement(first), Batch):
+        elif isinstance(statement := _statement(first), ExecuteMany):
             work, body = Work.MANY, statement.body
         else:
             work, body = Work.EXECUTE, encode(statement)
@@ -280,11 +280,11 @@ def _fail_in_event_loop(*_: object) -> None:
     raise AssertionError("the general path has run in the event loop")
 
 
-def _statement(query: Query) -> Statement | Batch:
+def _statement(query: Query) -> Statement | ExecuteMany:
     if len(query.rows) == 1:
         return Statement(query.sql, query.rows[0])
     many = Many(query.sql, query.rows)
-    return Batch(many, encode(many))
+    return ExecuteMany(many, encode(many))
 
 
 def _outcome(reply: RecordingReply) -> Outcome:

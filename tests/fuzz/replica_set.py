@@ -30,10 +30,10 @@ from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import Read
 from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.commands import (
-    Batch,
     CommandKind,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Settings,
     Statement,
@@ -157,7 +157,7 @@ class ReplicaSet:
         self.transaction = self.leader.machine.begin_transaction(settings)
 
     def execute(
-        self, statement: Statement | Batch, settings: Settings, seed: int, checks: int
+        self, statement: Statement | ExecuteMany, settings: Settings, seed: int, checks: int
     ) -> Done | Failed:
         """Execute a statement in the open transaction."""
         transaction, machine, clock_ms = self.transaction, self.leader.machine, self.log.clock_ms
@@ -202,7 +202,7 @@ class ReplicaSet:
             self.transaction.roll_back()
             self.transaction = None
 
-    def _make_plan(self, statement: Statement | Batch, settings: Settings, seed: int) -> None:
+    def _make_plan(self, statement: Statement | ExecuteMany, settings: Settings, seed: int) -> None:
         """Make most statements known to the leader, as if they had run before."""
         machine = self.leader.machine
         if seed % 4 and isinstance(statement, Statement) and machine.settings == settings:

@@ -52,23 +52,23 @@ class Loop:
 
 
 class Client(Guest):
-    """A guest that always has input, and whose turns each cause `seconds` of work in a task."""
+    """A guest that always has input, and whose slots each cause `seconds` of work in a task."""
 
-    def __init__(self, loop: Loop, source: object, seconds: float, turns: int = -1) -> None:
+    def __init__(self, loop: Loop, source: object, seconds: float, slots: int = -1) -> None:
         super().__init__(loop.budget, cast(socket.socket, None), None)
         self.iterations: list[int] = []
-        """The iteration of the event loop in which each turn ran."""
+        """The iteration of the event loop in which each slot ran."""
         self.on_finished: Callable[[], Any] = lambda: None
-        self._loop, self._seconds, self._turns = loop, seconds, turns
+        self._loop, self._seconds, self._slots = loop, seconds, slots
         loop.budget.add(self, source)
 
     def admit(self) -> None:
-        self.take_turn()
+        self.use_slot()
 
-    def take_turn(self) -> None:
+    def use_slot(self) -> None:
         self.iterations.append(self._loop.iteration)
         self._loop.call_soon(lambda: self._loop.work(self._seconds))
-        if len(self.iterations) == self._turns:
+        if len(self.iterations) == self._slots:
             self._budget.remove(self)
             self.on_finished()
         else:
@@ -90,7 +90,7 @@ def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: 
     loop.run(20)
     assert loop.cpu_seconds == pytest.approx(20 * LOOP_SHARE, rel=0.05)
     iterations = [iteration for client in clients for iteration in client.iterations]
-    assert len(set(iterations)) == len(iterations), "at most one turn in each iteration"
+    assert len(set(iterations)) == len(iterations), "at most one slot in each iteration"
 
 
 def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
@@ -100,27 +100,27 @@ def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
         clients.append(Client(loop, "attacker", 0.002))
     loop.run(100)
     assert loop.cpu_seconds == pytest.approx(100 * LOOP_SHARE, rel=0.05)
-    turns = [len(client.iterations) for client in clients]
-    assert min(turns) > 0.8 * max(turns)
+    slots = [len(client.iterations) for client in clients]
+    assert min(slots) > 0.8 * max(slots)
 
 
 def test_flooded_processes_delay_each_step_of_a_login_only_briefly(loop: Loop) -> None:
     ledger = mmap(-1, LEDGER_BYTES)
-    attacker = Client(loop, "attacker", 0, turns=1)
+    attacker = Client(loop, "attacker", 0, slots=1)
     flooded, loop.budget = Budget(ledger), Budget(ledger)
     for _ in range(1_000):
         flooded.charge(attacker.source, 0.001)
-    login = Client(loop, "user", 0.0005, turns=3)
+    login = Client(loop, "user", 0.0005, slots=3)
     loop.run(3 * budget.MAX_PAUSE_SECONDS)
     assert len(login.iterations) == 3
 
 
-def test_expensive_turns_of_other_sources_do_not_delay_each_step_of_a_login(loop: Loop) -> None:
+def test_expensive_slots_of_other_sources_do_not_delay_each_step_of_a_login(loop: Loop) -> None:
     for source in range(4):
         Client(loop, source, 0.025)
     loop.run(10)
-    login = Client(loop, "user", 0.0005, turns=10)
-    loop.run(1)  # One turn for each of the other sources takes 0.4 s.
+    login = Client(loop, "user", 0.0005, slots=10)
+    loop.run(1)  # One slot for each of the other sources takes 0.4 s.
     assert len(login.iterations) == 10
 
 
@@ -128,19 +128,19 @@ def test_changing_the_address_does_not_starve_other_sources(loop: Loop) -> None:
     addresses = count()
 
     def reconnect() -> None:
-        Client(loop, next(addresses), 0.001, turns=1).on_finished = reconnect
+        Client(loop, next(addresses), 0.001, slots=1).on_finished = reconnect
 
     for _ in range(10):
         reconnect()
-    login = Client(loop, "user", 0.001, turns=10)
+    login = Client(loop, "user", 0.001, slots=10)
     loop.run(2)
     assert len(login.iterations) == 10
 
 
-def test_one_slow_turn_pauses_the_others_only_briefly(loop: Loop) -> None:
-    Client(loop, "first", 5, turns=1)
+def test_one_slow_slot_pauses_the_others_only_briefly(loop: Loop) -> None:
+    Client(loop, "first", 5, slots=1)
     loop.run(1)
-    login = Client(loop, "user", 0.0005, turns=3)
+    login = Client(loop, "user", 0.0005, slots=3)
     loop.run(2 * budget.MAX_PAUSE_SECONDS)
     assert len(login.iterations) == 3
 

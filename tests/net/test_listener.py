@@ -301,11 +301,11 @@ def test_burst_of_logins_waits_instead_of_evicting(
 def test_stops_reading_at_the_byte_limit_until_the_client_authenticates(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "MAX_BYTES", 4 * budget.TURN_BYTES)
+    monkeypatch.setattr(budget, "MAX_BYTES", 4 * budget.SLOT_BYTES)
     monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 60)
 
     async def scenario(port: Port) -> None:
-        data = os.urandom(10 * budget.TURN_BYTES)
+        data = os.urandom(10 * budget.SLOT_BYTES)
         client, echoed = await port.connect(b"x" + data), b""
         while len(echoed) < budget.MAX_BYTES:
             echoed += await port.loop.sock_recv(client, len(data))
@@ -326,7 +326,7 @@ def test_decrypts_tiny_tls_records_in_small_steps(run: Run) -> None:
         for _ in range(500):
             writer.write(b"x")
         await reader.readexactly(500)
-        assert port.largest_input <= budget.TURN_BYTES // 20  # A record takes more than 20 bytes.
+        assert port.largest_input <= budget.SLOT_BYTES // 20  # A record takes more than 20 bytes.
         writer.transport.abort()
 
     run(scenario)

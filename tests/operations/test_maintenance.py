@@ -34,7 +34,7 @@ class GatedCluster(AdminCluster):
     def vacuuming(self) -> list[int]:
         return [n for n in self.processes if "VACUUM" in str(self.status(n).get("unready_reason"))]
 
-    def turns(self) -> list[int]:
+    def runs(self) -> list[int]:
         return [self.log(number).count("running VACUUM") for number in self.processes]
 
     def vacuum(self) -> list[Any]:
@@ -67,7 +67,7 @@ def test_vacuum_runs_once_on_each_node_in_turn(
         with Load(gated.url) as load:
             result = threads.submit(gated.vacuum)
             for _ in range(3):
-                (node,) = gated.wait_until(lambda: {*gated.vacuuming()} - {*order}, "the next turn")
+                (node,) = gated.wait_until(lambda: {*gated.vacuuming()} - {*order}, "the next run")
                 gated.wait_until(lambda n=node: f"node {n} is running" in caplog.text, "progress")
                 load.wait_for_progress(gated.wait_until)
                 assert gated.vacuuming() == [node]
@@ -77,7 +77,7 @@ def test_vacuum_runs_once_on_each_node_in_turn(
             assert result.result() == []
         load.assert_complete(connection)
     assert order[-1] == first_leader
-    assert gated.turns() == [1, 1, 1]
+    assert gated.runs() == [1, 1, 1]
     for number in gated.processes:
         gated.wait_until(lambda n=number: gated.status(n)["database_bytes"] < 1e6, "a small file")
 
@@ -88,20 +88,20 @@ def test_vacuum_skips_node_that_crashes_and_queues_another_vacuum(
     caplog.set_level(logging.INFO, "raftsql.progress")
     gated.close_gates(Gate.VACUUM)
     first = threads.submit(gated.vacuum)
-    (crashed,) = gated.wait_until(gated.vacuuming, "the first turn")
+    (crashed,) = gated.wait_until(gated.vacuuming, "the first run")
     gated.kill(crashed)
-    gated.wait_until(lambda: "stopped responding during its turn" in caplog.text, "the report")
-    assert sum(gated.turns()) == 1
+    gated.wait_until(lambda: "stopped responding during its run" in caplog.text, "the report")
+    assert sum(gated.runs()) == 1
     gated.start(crashed)
-    gated.wait_until(gated.vacuuming, "the second turn")
+    gated.wait_until(gated.vacuuming, "the second run")
     assert gated.status(crashed)["ready"]
     for number in {1, 2, 3} - {crashed}:
         gated.open_gate(Gate.VACUUM, number)
     assert first.result() == [(crashed, "the node was restarted")]
-    assert gated.turns() == [1, 1, 1]
+    assert gated.runs() == [1, 1, 1]
 
     both = [threads.submit(gated.vacuum) for _ in range(2)]
-    gated.wait_until(lambda: crashed in gated.vacuuming(), "another turn")
+    gated.wait_until(lambda: crashed in gated.vacuuming(), "another run")
     assert gated.vacuuming() == [crashed]
     gated.open_gate(Gate.VACUUM, crashed)
     assert [each.result() for each in both] == [[], []]
@@ -112,15 +112,15 @@ def test_shell_shows_progress_and_disconnect_ends_vacuum(gated: GatedCluster) ->
     gated.close_gates(Gate.VACUUM)
     log = gated.directory / "shell.log"
     shell = launch([*PROGRAM, gated.url, "-c", "VACUUM"], log)
-    (node,) = gated.wait_until(gated.vacuuming, "the first turn")
+    (node,) = gated.wait_until(gated.vacuuming, "the first run")
     gated.wait_until(lambda: f"node {node} is running VACUUM" in log.read_text(), "progress")
     shell.kill()
     shell.wait(60)
     leader = gated.leader()
     gated.wait_until(lambda: "was canceled" in gated.log(leader), "the end of the VACUUM")
     gated.open_gate(Gate.VACUUM, node)
-    gated.wait_until(lambda: gated.status(node)["ready"], "the end of the turn")
-    assert sum(gated.turns()) == 1
+    gated.wait_until(lambda: gated.status(node)["ready"], "the end of the run")
+    assert sum(gated.runs()) == 1
 
 
 def stop_leader_during_replay(nodes: GatedCluster, connection: Any) -> int:

@@ -15,10 +15,10 @@ from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Read
 from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
-    Batch,
     CommandKind,
     Done,
     ErrorCode,
+    ExecuteMany,
     Many,
     Settings,
     Statement,
@@ -171,7 +171,7 @@ async def test_batch_in_transaction_runs_once_without_blocking(
 
         before = connection.total_changes()
         for number in range(1, 3):
-            batch = TransactionRequest([Batch(many, body)], FutureReply())
+            batch = TransactionRequest([ExecuteMany(many, body)], FutureReply())
             transaction.execute(batch, None)
             result, turns = await execute(batch)
             assert (result.changes, result.last_insert_rowid) == (ROWS, number * ROWS)
@@ -195,7 +195,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
         reply = RecordingReply()
-        request = TransactionRequest([Batch(many, encode(many))], reply)
+        request = TransactionRequest([ExecuteMany(many, encode(many))], reply)
         transaction.execute(request, None)
         solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter

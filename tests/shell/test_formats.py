@@ -159,7 +159,7 @@ def test_truncates_by_display_width() -> None:
     assert format_value("a\tb", "") == "a␉b"
 
 
-def test_csv_fast_path_matches_slow_path() -> None:
+def test_csv_shortcut_matches_general_formatting() -> None:
     plain: list[Row] = [(1, "a b", 1e22, None), (-5, "]", 0.1, None), (7, "null", 2.0, None)]
     fast = render("csv", ["a", "b", "c", "d"], plain, headers=False)
     slow = render("csv", ["a", "b", "c", "d"], [*plain, (0, '"', 0.0, b"")], headers=False)

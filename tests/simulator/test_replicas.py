@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from raftsql.replica.write_queue.lock import Turn
+from raftsql.replica.write_queue.lock import Purpose
 from raftsql.replica.write_queue.transactions import ClientTransaction
 from tests.simulator.replicas.injected_bugs import (
     BUGS,
@@ -61,8 +61,8 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     # In a few simulations, nodes crash too often for any write to succeed.
     assert sum(outcome.counts > 0 for outcome in outcomes) >= 0.8 * len(outcomes)
     assert min(sum(o.transactions for o in outcomes), sum(o.reads for o in outcomes)) > 500
-    assert {turn for outcome in outcomes for turn in outcome.mixed_commits} == {*Turn} - {
-        Turn.VACUUM
+    assert {each for outcome in outcomes for each in outcome.mixed_commits} == {*Purpose} - {
+        Purpose.VACUUM
     }
     assert sum(outcome.vacuums for outcome in outcomes) > 5
     maintenance = {ending for outcome in outcomes for ending in outcome.maintenance}

@@ -30,7 +30,7 @@ from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import Batch, CommandKind, ErrorCode, Failed, Many, Statement, Work
+from raftsql.sql.commands import CommandKind, ErrorCode, ExecuteMany, Failed, Many, Statement, Work
 from raftsql.sql.cost import Obstacle
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import quoted
@@ -251,7 +251,7 @@ class Harness:
 
 
 def execute(
-    transaction: OpenTransaction, statement: str | Statement | Batch, **options: Any
+    transaction: OpenTransaction, statement: str | Statement | ExecuteMany, **options: Any
 ) -> Any:
     """Execute a statement in a transaction.
 

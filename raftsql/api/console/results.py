@@ -77,7 +77,7 @@ def row(values: Sequence[Any]) -> list[Any]:
 def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
     """Convert rows to their JSON representation. Return None if the rows may need truncation.
 
-    This fast path checks whole columns, which is two to three times faster than checking cells.
+    This function checks whole columns, which is two to three times faster than checking cells.
     """
     width = len(rows[0]) if rows else 0
     if not 0 < width <= WIDE_ROW_COLUMNS:

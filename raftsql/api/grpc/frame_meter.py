@@ -20,7 +20,7 @@ estimates allow 20,000 frames, about 2,500 calls or 250 MB of data per second.""
 
 STEP_SECONDS: Final = 0.001
 """Estimated CPU time that one connection may use before the other connections of the same user
-take their turn."""
+are served."""
 
 _PREFACE_BYTES: Final = 24
 _FRAME_HEADER_BYTES: Final = 9

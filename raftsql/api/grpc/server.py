@@ -75,7 +75,7 @@ NODE_OPTIONS: Final[Options] = (
 )
 """The grpcio options for the server that handles other nodes."""
 
-_Turn = AbstractAsyncContextManager[None]
+_Receiving = AbstractAsyncContextManager[None]
 """Held while a request is being received."""
 
 
@@ -409,7 +409,7 @@ async def _abort(context: Context, status: grpc.StatusCode, message: str) -> Non
 async def _run_within(quota: Quota, handler: Any, call: Call, context: Context) -> None:
     """Run a method, and charge the memory that grpcio uses for it. Raises QuotaExceeded."""
     # A request stream can stay idle while its client waits for another call, as grpcurl's
-    # reflection stream does. So it pays for the largest request instead of taking a turn.
+    # reflection stream does. So it pays for the largest request instead of queueing.
     is_stream = handler.request_streaming
     size = HTTP_BYTES + (MAX_REQUEST_BYTES if is_stream else 0)
     quota.acquire(size, has_begun=True)
@@ -419,13 +419,15 @@ async def _run_within(quota: Quota, handler: Any, call: Call, context: Context) 
         quota.release(size)
 
 
-async def _run(handler: Any, call: Call, context: Context, turn: _Turn) -> None:
+async def _run(handler: Any, call: Call, context: Context, receiving: _Receiving) -> None:
     """Run a unary or streaming method, and check the caller's permission again for each streamed
     message."""
     method = (
         handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     )
-    async with aclosing(_requests(handler.request_deserializer, call, context, turn)) as requests:
+    async with aclosing(
+        _requests(handler.request_deserializer, call, context, receiving)
+    ) as requests:
         if handler.request_streaming:
             result = method(requests, context)
         else:
@@ -445,10 +447,10 @@ async def _run(handler: Any, call: Call, context: Context, turn: _Turn) -> None:
 
 
 async def _requests(
-    deserialize: Callable[[bytes], Any], call: Call, context: Context, turn: _Turn
+    deserialize: Callable[[bytes], Any], call: Call, context: Context, receiving: _Receiving
 ) -> AsyncGenerator[Any, None]:
     while True:
-        async with turn:
+        async with receiving:
             data = await context.read()
         if data is grpc.aio.EOF:
             return

@@ -54,12 +54,12 @@ from raftsql.engine.statements.schema_rules import has_large_statistics
 from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Batch,
     Column,
     Counters,
     Done,
     Effects,
     ErrorCode,
+    ExecuteMany,
     Failed,
     LoggedRequest,
     Parameters,
@@ -229,7 +229,11 @@ class Statements:
     # Requests. Each runs with its sender's permissions, and starts from the sender's counters.
 
     def run(
-        self, work: Work, body: bytes, sender: Sender, decoded: Statement | Batch | None = None
+        self,
+        work: Work,
+        body: bytes,
+        sender: Sender,
+        decoded: Statement | ExecuteMany | None = None,
     ) -> Done:
         """Run an autocommit write. `decoded` is the statement in `body`, if the caller has it.
 
@@ -241,7 +245,7 @@ class Statements:
         self._start_request(sender.counters)
         result = _Result()
         if decoded is None and work is Work.MANY:
-            decoded = Batch(decode_large(decode_many, body), body)
+            decoded = ExecuteMany(decode_large(decode_many, body), body)
         decoded = decoded or decode_large(decode_statement, body)
         if isinstance(decoded, Statement):
             statement = self._run(decoded.sql, decoded.parameters, sender, result)
@@ -269,7 +273,9 @@ class Statements:
         counted = self.counters.counted_since(sender.counters.total_changes, changes)
         return Done(changes, rowid, counted=counted)
 
-    def run_in_transaction(self, request: Statement | Batch, sender: Sender, store: Store) -> Done:
+    def run_in_transaction(
+        self, request: Statement | ExecuteMany, sender: Sender, store: Store
+    ) -> Done:
         """Run a request of an interactive transaction.
 
         If a row of an `executemany` fails, the changes made for earlier rows are kept.

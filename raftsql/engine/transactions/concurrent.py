@@ -44,10 +44,10 @@ from raftsql.engine.writes.reservations import Reservation, Rewritten, packed_fo
 from raftsql.engine.writes.uncommitted import Executed, UncommittedWork, WriteRequest
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
-    Batch,
     Counters,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Settings,
     Statement,
@@ -112,7 +112,7 @@ class _Step(Struct, eq=False):
 
     sql: str
     """The client's SQL, for error messages."""
-    statement: Statement | Batch
+    statement: Statement | ExecuteMany
     """The statement with its reserved rowids."""
     clock_ms: int
     seed: int
@@ -289,7 +289,7 @@ class ConcurrentTransaction:
     # The general path.
 
     def execute(
-        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
+        self, statement: Statement | ExecuteMany, *, clock_ms: int, seed: int, check: Check
     ) -> Done | Failed:
         """Execute one statement like `OpenTransaction.execute`, or return a conflict.
 
@@ -311,7 +311,7 @@ class ConcurrentTransaction:
     def _execute_step(
         self,
         trial: OpenTransaction,
-        original: Statement | Batch,
+        original: Statement | ExecuteMany,
         clock_ms: int,
         seed: int,
         check: Check,
@@ -501,7 +501,7 @@ class ConcurrentTransaction:
             self._uncommitted.reservations.release(self._reservations.pop())
 
 
-def _single(statement: Statement | Batch) -> Statement:
+def _single(statement: Statement | ExecuteMany) -> Statement:
     """Return a step's statement for the plain path. Raises Detour for an `executemany`."""
     if not isinstance(statement, Statement):
         raise Detour(Obstacle.AFTER_GENERAL_PATH)
@@ -522,8 +522,8 @@ def _digest(result: Done | Failed) -> bytes:
     return blake2b(visible, digest_size=16).digest()
 
 
-def _size_of(statement: Statement | Batch) -> int:
+def _size_of(statement: Statement | ExecuteMany) -> int:
     """Estimate the memory that a statement occupies, including its decoded parameters."""
-    rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
+    rows = statement.many.rows if isinstance(statement, ExecuteMany) else [statement.parameters]
     objects = len(rows) + sum(map(len, filter(None, rows)))
     return len(packed_form(statement)) + objects * OBJECT_BYTES

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.uncommitted import Executed, WriteRequest
-from raftsql.sql.commands import Batch, Done, Failed, Settings, Statement
+from raftsql.sql.commands import Done, ExecuteMany, Failed, Settings, Statement
 
 _SAVEPOINT: Final = Statement("SAVEPOINT raftsql_request")
 
@@ -41,7 +41,7 @@ class Transaction(Protocol):
         """Like `commit`, for a transaction whose statements are all plain."""
 
     def execute(
-        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
+        self, statement: Statement | ExecuteMany, *, clock_ms: int, seed: int, check: Check
     ) -> Done | Failed:
         """Execute one statement, and return its result or a conflict."""
 
@@ -60,14 +60,14 @@ class Transaction(Protocol):
 
 def execute_script(
     transaction: Transaction,
-    statements: Sequence[Statement | Batch],
+    statements: Sequence[Statement | ExecuteMany],
     clock_ms: int,
     seed: Callable[[], int],
     check: Check,
 ) -> Done | Failed:
     """Execute several statements atomically, and return the sum of their changes."""
 
-    def execute(statement: Statement | Batch) -> Done | Failed:
+    def execute(statement: Statement | ExecuteMany) -> Done | Failed:
         return transaction.execute(statement, clock_ms=clock_ms, seed=seed(), check=check)
 
     results: list[Done] = []

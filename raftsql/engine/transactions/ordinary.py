@@ -37,11 +37,11 @@ from raftsql.engine.writes.writer import Recovery, setting_pragmas
 from raftsql.raft.messages import Entry
 from raftsql.sql.admission import MAX_INTEGER
 from raftsql.sql.commands import (
-    Batch,
     Column,
     Counters,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     LoggedRequest,
     Settings,
@@ -214,7 +214,7 @@ class OpenTransaction:
 
     def execute(
         self,
-        statement: Statement | Batch,
+        statement: Statement | ExecuteMany,
         *,
         clock_ms: int,
         seed: int,
@@ -282,7 +282,7 @@ class OpenTransaction:
     def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
         return None  # The transaction keeps the lock anyway.
 
-    def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, _Outcome]:
+    def _run(self, statement: Statement | ExecuteMany) -> tuple[Done | Failed, _Outcome]:
         statements, sql = self._writer.statements, statement.sql
         result: Done | Failed
         sender = Sender(self._user, self.counters, in_transaction=True)
@@ -298,17 +298,19 @@ class OpenTransaction:
     def _store(self, columns: list[Column], fetched: tuple[Row, ...], cursor: apsw.Cursor) -> Done:
         return large_results.store(self._writer.path.parent, columns, fetched, cursor)
 
-    def _outcome_of(self, error: Exception, statement: Statement | Batch) -> _Outcome:
+    def _outcome_of(self, error: Exception, statement: Statement | ExecuteMany) -> _Outcome:
         statements = self._writer.statements
         if statements.must_undo(error):
             return _Outcome.ABORT
         if statements.has_effect and (statements.rows.has_set_option or is_from_callback(error)):
-            # A batch or OR FAIL keeps earlier rows.
-            may_keep_rows = isinstance(statement, Batch) or isinstance(error, apsw.ConstraintError)
+            # An executemany or OR FAIL keeps earlier rows.
+            may_keep_rows = isinstance(statement, ExecuteMany) or isinstance(
+                error, apsw.ConstraintError
+            )
             return _Outcome.ABORT if may_keep_rows else _Outcome.OMIT
         return _Outcome.LOG if self._writer.connection.in_transaction else _Outcome.ABORT
 
-    def _log(self, statement: Statement | Batch, result: Done | Failed) -> Failed | None:
+    def _log(self, statement: Statement | ExecuteMany, result: Done | Failed) -> Failed | None:
         """Record a statement for the followers to replay, unless it is a query or never started.
 
         Return an error if the transaction has become too large.
@@ -316,7 +318,7 @@ class OpenTransaction:
         statements = self._writer.statements
         if not statements.has_effect:
             return None
-        if isinstance(statement, Batch):
+        if isinstance(statement, ExecuteMany):
             work, body = Work.MANY, statement.body
         else:
             work, body = Work.EXECUTE, encode(statement)

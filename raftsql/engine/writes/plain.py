@@ -33,9 +33,9 @@ from raftsql.engine.writes.uncommitted import Executed, UncommittedWork, WriteRe
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
-    Batch,
     Done,
     Effects,
+    ExecuteMany,
     LoggedRequest,
     Settings,
     Statement,
@@ -92,7 +92,7 @@ def savepoint_plan(sql: str) -> CompiledStatement | None:
 
 
 def obstacle(
-    uncommitted: UncommittedWork, statement: Statement | Batch | None
+    uncommitted: UncommittedWork, statement: Statement | ExecuteMany | None
 ) -> AnyObstacle | None:
     """Return why an autocommit write is known not to be plain, or None."""
     if not isinstance(statement, Statement):

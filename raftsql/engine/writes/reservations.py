@@ -29,8 +29,8 @@ from raftsql.engine.writes.chunks import CHUNK_BYTES, needs_chunks
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
-    Batch,
     Done,
+    ExecuteMany,
     Many,
     Statement,
     Work,
@@ -99,14 +99,14 @@ class AutocommitWrite:
 
     work: Work
     body: bytes
-    statement: Statement | Batch | None
+    statement: Statement | ExecuteMany | None
     """The decoded `body`, or None if it has yet to be decoded."""
 
 
 class Rewritten(NamedTuple):
     """The statement to execute, and its reserved rowids, if any."""
 
-    statement: Statement | Batch
+    statement: Statement | ExecuteMany
     reservation: Reservation | None = None
     explicit_table: str | None = None
     """The table into which the statement inserts rowids of the client's choice, if any."""
@@ -120,7 +120,7 @@ class RowidReservations:
         self.tables: dict[str, _ReservedTable] = {}
         """The tables with reserved rowids. While there are none, other writes need no rewriting."""
 
-    def reserve(self, statement: Statement | Batch, user: int) -> Rewritten | None:
+    def reserve(self, statement: Statement | ExecuteMany, user: int) -> Rewritten | None:
         """Reserve rowids for a statement of a concurrent transaction.
 
         Return None if the statement may generate rowids but cannot be rewritten.
@@ -161,7 +161,7 @@ class RowidReservations:
                 return False
         return True
 
-    def avoid(self, statement: Statement | Batch, user: int) -> Statement | Batch:
+    def avoid(self, statement: Statement | ExecuteMany, user: int) -> Statement | ExecuteMany:
         """Rewrite a statement of an ordinary write, so that its rows skip the reserved rowids.
 
         Return `statement` itself if a rewrite is unnecessary or impossible.
@@ -212,9 +212,9 @@ class RowidReservations:
                 )
                 write.body = encode(script)
                 return done
-            is_batch = write.work is Work.MANY
+            is_many = write.work is Work.MANY
             original = write.statement = write.statement or (
-                Batch(decode_many(body), body) if is_batch else decode_statement(body)
+                ExecuteMany(decode_many(body), body) if is_many else decode_statement(body)
             )
             statement = self.avoid(original, user)
             if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
@@ -239,12 +239,12 @@ class RowidReservations:
             yield script[index]
 
     def _rewrite(
-        self, statement: Statement | Batch, insert: Insert, highest_used: int
+        self, statement: Statement | ExecuteMany, insert: Insert, highest_used: int
     ) -> Rewritten | None:
         template = insert.template
         if template is None:
             return None
-        rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
+        rows = statement.many.rows if isinstance(statement, ExecuteMany) else [statement.parameters]
         count = len(rows) * template.row_count
         if count > MAX_REWRITTEN_ROWS:
             return None
@@ -257,9 +257,9 @@ class RowidReservations:
             return None
         bound = list(map(template.bind, rows, range(first, first + count, count // len(rows))))
         reservation = Reservation(insert, first, first + count - 1)
-        if isinstance(statement, Batch):
+        if isinstance(statement, ExecuteMany):
             many = Many(template.sql, bound)
-            return Rewritten(Batch(many, encode(many)), reservation)
+            return Rewritten(ExecuteMany(many, encode(many)), reservation)
         return Rewritten(Statement(template.sql, bound[0]), reservation)
 
     def _highest_used(self, insert: Insert) -> int:
@@ -300,9 +300,9 @@ class RowidReservations:
         return plan.insert
 
 
-def packed_form(statement: Statement | Batch) -> bytes:
+def packed_form(statement: Statement | ExecuteMany) -> bytes:
     """Return the body of the request that runs a statement."""
-    return statement.body if isinstance(statement, Batch) else encode(statement)
+    return statement.body if isinstance(statement, ExecuteMany) else encode(statement)
 
 
 def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatement) -> Insert | None:

@@ -39,10 +39,10 @@ from raftsql.engine.writes.sessions import storable
 from raftsql.engine.writes.writer import Recovery, Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
-    Batch,
     CommandKind,
     Counters,
     Done,
+    ExecuteMany,
     Failed,
     LoggedRequest,
     Settings,
@@ -72,7 +72,7 @@ class WriteRequest(Protocol):
 
     work: Work
     body: bytes
-    statement: Statement | Batch | None
+    statement: Statement | ExecuteMany | None
     settings: Settings
     counters: Counters
     session: int

@@ -44,7 +44,7 @@ from raftsql.replica.requests import (
 )
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
-from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
 from raftsql.sql.cost import Obstacle
@@ -91,7 +91,7 @@ class _Batch(Struct, eq=False):
 class WriteBatcher:
     """Executes and proposes one batch of writes at a time, while it holds the write lock."""
 
-    turn = Turn.BATCH
+    purpose = Purpose.BATCH
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class WriteBatcher:
 
     @property
     def can_execute(self) -> bool:
-        if not self._writes.queued:  # The writes have expired, so the turn ends at once.
+        if not self._writes.queued:  # The writes have expired, so there is nothing to run.
             return True
         if not self._commits.is_replicating:  # Applying the log takes only a moment.
             return self._proposer.is_drained
@@ -290,7 +290,7 @@ class WriteBatcher:
     def _propose(self, commands: dict[Write, Executed], others: list[Write]) -> None:
         writes, executed = [*commands, *others], [*commands.values()]
         more = list(map(self._command, others))
-        if dropped := self._commits.propose(self.turn, writes, executed, more):
+        if dropped := self._commits.propose(self.purpose, writes, executed, more):
             if executed:
                 withdraw = partial(self._io.machine.uncommitted.withdraw, executed[0])
                 self._io.on_database(withdraw, short=False)

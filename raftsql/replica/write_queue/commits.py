@@ -22,7 +22,7 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write
 from raftsql.replica.write_queue.io import WriterIO
-from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import Settings, changes_data
 
@@ -62,7 +62,7 @@ class _Commit(Struct, eq=False):
     """The index of the last command."""
     settings: Settings
     """The settings of the last command."""
-    turn: Turn
+    purpose: Purpose
 
 
 class PendingCommits:
@@ -103,7 +103,7 @@ class PendingCommits:
     @property
     def has_transaction(self) -> bool:
         """Whether a transaction's COMMIT is pending."""
-        return any(commit.turn is not Turn.BATCH for commit in self._commits)
+        return any(commit.purpose is not Purpose.BATCH for commit in self._commits)
 
     @property
     def is_replicating(self) -> bool:
@@ -134,7 +134,11 @@ class PendingCommits:
         )
 
     def propose(
-        self, turn: Turn, writes: list[Write], commands: list[Executed], more: Sequence[bytes] = ()
+        self,
+        purpose: Purpose,
+        writes: list[Write],
+        commands: list[Executed],
+        more: Sequence[bytes] = (),
     ) -> ProposalDropped | None:
         """Propose executed `commands`, and then `more` commands that run when they are applied.
 
@@ -151,8 +155,8 @@ class PendingCommits:
             if not self._commits:
                 self._deferred_at, self._last_batch = None, 0
             last, settings = proposal.first + len(commands) - 1, writes[len(commands) - 1].settings
-            self._commits.append(_Commit(proposal, commands, last, settings, turn))
-            if turn is Turn.BATCH:
+            self._commits.append(_Commit(proposal, commands, last, settings, purpose))
+            if purpose is Purpose.BATCH:
                 self._last_batch = last
         return None
 

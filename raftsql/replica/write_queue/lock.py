@@ -1,14 +1,14 @@
 """The write lock, which decides who may execute on the leader's writer connection.
 
-The lock has at most one holder, and one queue. There are three kinds of turns:
+The lock has at most one holder, and one queue. Writers hold it for three purposes:
 
 * A batch of autocommit writes holds the lock until it is proposed. All queued autocommit writes
   share one place in the queue, which they take when the previous batch is committed.
 * A transaction holds the lock from its first write until its COMMIT is proposed. The next batch
   then goes first, so batches and transactions alternate.
-* A concurrent transaction holds the lock for one request. Such a turn is much shorter than a batch,
+* A concurrent transaction holds the lock for one request. That is much shorter than a batch,
   so the next batch doesn't overtake the requests that are ahead of it. A trial on the plain path
-  leaves nothing behind, so it needs no turn at all while the lock is free.
+  leaves nothing behind, so it need not queue while the lock is free.
 
 The only voter of a cluster also holds the lock while it runs VACUUM.
 
@@ -26,7 +26,7 @@ MAX_WAITING_TRANSACTIONS = 4_096
 """Maximum number of transactions that wait for the write lock. Further ones are rejected."""
 
 
-class Turn(Enum):
+class Purpose(Enum):
     """The work for which a writer holds the lock."""
 
     BATCH = auto()
@@ -36,17 +36,17 @@ class Turn(Enum):
 
 
 _HOLDERS: Final = {
-    Turn.BATCH: "another client's statement",
-    Turn.TRANSACTION: "a transaction",
-    Turn.REQUEST: "a concurrent transaction",
-    Turn.VACUUM: "VACUUM",
+    Purpose.BATCH: "another client's statement",
+    Purpose.TRANSACTION: "a transaction",
+    Purpose.REQUEST: "a concurrent transaction",
+    Purpose.VACUUM: "VACUUM",
 }
 
 
 class Contender(Protocol):
     """A writer that holds the lock or waits for it."""
 
-    turn: Turn
+    purpose: Purpose
 
     @property
     def can_execute(self) -> bool:
@@ -96,13 +96,15 @@ class WriteLock:
         cause = "by earlier writes that are not committed yet"
         if self.holder is not None:
             seconds = self.held_ms(now_ms) / 1000
-            cause = f"by {_HOLDERS[self.holder.turn]}, which has held the lock for {seconds:.1f} s"
+            cause = (
+                f"by {_HOLDERS[self.holder.purpose]}, which has held the lock for {seconds:.1f} s"
+            )
         return f"the write lock was available: database is locked {cause}"
 
     def request(self, contender: Contender) -> None:
         """Add a writer to the end of the queue."""
         self._queue.append(contender)
-        if contender.turn is Turn.BATCH:
+        if contender.purpose is Purpose.BATCH:
             self._next_batch = contender
         self.is_due = self.holder is None
 
@@ -115,7 +117,7 @@ class WriteLock:
         """Free the lock. The next call to `grant` passes it on."""
         assert holder is self.holder, "only the holder can release the write lock"
         self.holder, self.is_due = None, bool(self._queue)
-        if holder.turn is Turn.TRANSACTION and self._next_batch is not None:
+        if holder.purpose is Purpose.TRANSACTION and self._next_batch is not None:
             self._queue.remove(self._next_batch)
             self._queue.appendleft(self._next_batch)
 

@@ -67,15 +67,15 @@ from raftsql.replica.requests import (
 )
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
-from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.replica.write_queue.spool_cursor import SpoolCursor
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Batch,
     Counters,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Settings,
     Statement,
@@ -157,7 +157,7 @@ class State(Enum):
 class TransactionRequest(Struct, eq=False):
     """The statements of one frame in a transaction."""
 
-    statements: list[Statement] | list[Batch]
+    statements: list[Statement] | list[ExecuteMany]
     """The statements to execute. An empty list acquires the write lock and keeps it."""
     reply: Reply
     deadline_ms: int = 0
@@ -225,9 +225,9 @@ class ClientTransaction:
         self._on_end = on_end
         self.settings = settings
         self.mode = mode
-        self.turn = Turn.REQUEST if mode is Mode.CONCURRENT else Turn.TRANSACTION
+        self.purpose = Purpose.REQUEST if mode is Mode.CONCURRENT else Purpose.TRANSACTION
         self.hold = Hold()
-        """The statistics of the current or most recent turn with the write lock."""
+        """The statistics of the current or most recent hold of the write lock."""
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
@@ -738,7 +738,7 @@ class ClientTransaction:
 
     def _propose(self, write: Write, command: Executed) -> None:
         self._commit = None
-        dropped = self._commits.propose(self.turn, [write], [command])
+        dropped = self._commits.propose(self.purpose, [write], [command])
         if dropped is None:
             self.state = State.FINISHED
             self._leave()

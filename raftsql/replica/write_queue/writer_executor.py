@@ -4,7 +4,7 @@ The budget of a plain statement (`sql/cost.py`) is checked only between steps, a
 deletes or skips a huge value can take a long time. The durations of jobs therefore have three
 effects:
 
-- After short jobs have used `TURN_SECONDS`, further ones run in the writer thread until the event
+- After short jobs have used `LOOP_SECONDS`, further ones run in the writer thread until the event
   loop has handled its other work.
 - After a short job has turned out to be slow, all jobs run in the writer thread for a while.
 - If the uncommitted work was slow in total, it is committed, undone or replayed in that thread.
@@ -24,7 +24,7 @@ from raftsql.sql.cost import MAX_PLAIN_SECONDS, Obstacle
 
 T = TypeVar("T")
 
-TURN_SECONDS: Final = 0.05
+LOOP_SECONDS: Final = 0.05
 """Maximum total duration of the jobs that start in one iteration of the event loop."""
 
 COOL_DOWN_SECONDS: Final = 10.0
@@ -66,7 +66,7 @@ class WriterExecutor(SerialExecutor):
         began = monotonic()
         if self._queued or self._cancelled:
             raise Detour(Obstacle.BUSY_THREAD)
-        if began < self._slow_until or self._used_seconds >= TURN_SECONDS:
+        if began < self._slow_until or self._used_seconds >= LOOP_SECONDS:
             raise Detour(Obstacle.BUSY_LOOP)
         try:
             return job()
@@ -82,12 +82,12 @@ class WriterExecutor(SerialExecutor):
             self._record_duration(seconds)
             if seconds > MAX_PLAIN_SECONDS:
                 self._slow_until = began + seconds + COOL_DOWN_SECONDS
-            # Start the next turn early, so that only a long iteration ever reaches the limit.
-            if self._used_seconds < TURN_SECONDS / 2 <= self._used_seconds + seconds:
-                self._loop.call_soon(self._start_turn)
+            # Reset the usage early, so that only a long iteration ever reaches the limit.
+            if self._used_seconds < LOOP_SECONDS / 2 <= self._used_seconds + seconds:
+                self._loop.call_soon(self._reset_usage)
             self._used_seconds += seconds
 
-    def _start_turn(self) -> None:
+    def _reset_usage(self) -> None:
         self._used_seconds = 0.0
 
     def _measure(self, job: Callable[[], T]) -> T:

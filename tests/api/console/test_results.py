@@ -57,7 +57,7 @@ COLUMN = st.sampled_from(
         lambda columns: st.lists(st.tuples(*(st.none() | strategy for strategy in columns)))
     )
 )
-def test_fast_path_matches_cell_encoding(rows: list[Any]) -> None:
+def test_column_encoding_matches_cell_encoding(rows: list[Any]) -> None:
     decoded = json.loads(cells.rows_line(rows))["rows"]
     assert decoded == [json.loads(json_line(cells.row(values))) for values in rows]
 

@@ -249,7 +249,7 @@ async def test_times_out_incomplete_headers_after_a_login(
 ) -> None:
     monkeypatch.setattr(web, "KEEP_ALIVE_SECONDS", 0.05)
     async with served(tmp_path, "--http-sql") as node:
-        incomplete = b"GET /livez HTTP/1.1\r\nhost: " + b"x" * 4 * budget.TURN_BYTES
+        incomplete = b"GET /livez HTTP/1.1\r\nhost: " + b"x" * 4 * budget.SLOT_BYTES
         reader, writer = await asyncio.open_connection(*node.address.split(":"))
         writer.write(request_of(node, "/query", {"sql": "SELECT 1"}) + incomplete)
         assert (await reader.read()).count(b"HTTP/1.1 200 ") == 1
@@ -306,7 +306,7 @@ async def test_parses_tiny_chunks_over_many_loop_iterations(
             await asyncio.sleep(0)
             parsed.append(0)
         assert response.result().startswith(b"HTTP/1.1 200 ")
-        assert max(parsed) <= 2 * budget.TURN_BYTES < len(body)
+        assert max(parsed) <= 2 * budget.SLOT_BYTES < len(body)
         writer.close()
 
 

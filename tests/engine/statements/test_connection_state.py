@@ -11,9 +11,9 @@ from raftsql.engine.errors import Detour
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Batch,
     CommandKind,
     Done,
+    ExecuteMany,
     Failed,
     Many,
     Settings,
@@ -190,7 +190,7 @@ def test_error_in_function_aborts_transaction_that_cannot_omit_it(harness: Harne
     harness.sql("CREATE TABLE t(a)")
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     many = Many("INSERT INTO t VALUES ('a' REGEXP ?)", [["a"], ["("]])
-    assert execute(transaction, Batch(many, encode(many))).ended
+    assert execute(transaction, ExecuteMany(many, encode(many))).ended
 
 
 def test_commits_after_savepoint_restores_negative_count_of_violations(

@@ -21,9 +21,9 @@ from raftsql.engine.transactions.ordinary import ABORTED
 from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Batch,
     CommandKind,
     Done,
+    ExecuteMany,
     Failed,
     Many,
     Settings,
@@ -276,7 +276,7 @@ def test_rollback_of_schema_change_clears_statement_cache(tmp_path: Path) -> Non
     ):  # fmt: skip
         pair.run(transaction, sql, parameters)
     many = Many(insert, [[5], [6], [(1 << 63) - 1]])  # The last row has the largest rowid.
-    result = execute(transaction, Batch(many, encode(many)))
+    result = execute(transaction, ExecuteMany(many, encode(many)))
     assert isinstance(result, Failed)
 
 

@@ -16,9 +16,9 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction
 from raftsql.sql import commands
 from raftsql.sql.commands import (
-    Batch,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Many,
     Settings,
@@ -34,12 +34,12 @@ HEAVY = (
 )
 
 
-def batch(sql: str, rows: Sequence[Any]) -> Batch:
+def batch(sql: str, rows: Sequence[Any]) -> ExecuteMany:
     many = Many(sql, [row if isinstance(row, dict) else list(row) for row in rows])
-    return Batch(many, commands.encode(many))
+    return ExecuteMany(many, commands.encode(many))
 
 
-def run(transaction: OpenTransaction, statement: Batch | str, **options: Any) -> Any:
+def run(transaction: OpenTransaction, statement: ExecuteMany | str, **options: Any) -> Any:
     """Execute a statement with a unique clock and seed."""
     number = len(transaction.logged) + 1
     return execute(

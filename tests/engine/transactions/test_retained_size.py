@@ -10,8 +10,8 @@ from raftsql.engine.transactions import concurrent, read_set
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Batch,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Many,
     Parameters,
@@ -42,7 +42,7 @@ def test_added_rowids_count_toward_limit_of_concurrent_transaction(
         harness.machine.uncommitted, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
     )
     many = Many("INSERT INTO t VALUES (:a), (:a), (:a)", [{"a": None}] * rows)
-    assert execute(transaction, Batch(many, encode(many))).changes == 3 * rows
+    assert execute(transaction, ExecuteMany(many, encode(many))).changes == 3 * rows
     assert transaction.keeps_lock is keeps_lock
 
 

@@ -19,9 +19,9 @@ from raftsql.replica.write_queue.scheduler import (
 from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
-    Batch,
     CommandKind,
     ErrorCode,
+    ExecuteMany,
     Many,
     Settings,
     Statement,
@@ -367,7 +367,7 @@ def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> No
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
-    client.transaction.execute(TransactionRequest([Batch(many, encode(many))], reply))
+    client.transaction.execute(TransactionRequest([ExecuteMany(many, encode(many))], reply))
     node.pump()
     assert reply.done
     assert node.replica.scheduler.concurrency.fallbacks == 1

@@ -10,7 +10,7 @@ from raftsql.engine.queries.reader import Page
 from raftsql.replica.requests import Read
 from raftsql.replica.write_queue.scheduler import MAX_READ_VIEW_AGE_MS, UNCONTENDED_IDLE_MS
 from raftsql.replica.write_queue.transactions import TransactionRequest
-from raftsql.sql.commands import Batch, ErrorCode, Failed, Many, Statement, encode
+from raftsql.sql.commands import ErrorCode, ExecuteMany, Failed, Many, Statement, encode
 from raftsql_common.frames import decode_rows
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command
 from tests.support.write_paths import BOTH_PATHS, only_path
@@ -496,9 +496,9 @@ def test_thousands_of_statements_can_wait_for_lock(single_node: ReplicaHarness) 
     assert single_node.rows("SELECT count(*) FROM t") == [[3000]]
 
 
-def many(sql: str, *rows: list[Any]) -> Batch:
+def many(sql: str, *rows: list[Any]) -> ExecuteMany:
     body = Many(sql, list(rows))
-    return Batch(body, encode(body))
+    return ExecuteMany(body, encode(body))
 
 
 def test_executemany_keeps_rows_before_failure(leader: ReplicaHarness) -> None:

@@ -26,11 +26,11 @@ from raftsql.replica.write_queue.transactions import (
     TransactionRequest,
 )
 from raftsql.sql.commands import (
-    Batch,
     CommandKind,
     Consistency,
     Done,
     ErrorCode,
+    ExecuteMany,
     Failed,
     Many,
     OpenWriteSession,
@@ -581,7 +581,7 @@ class Transaction:
         Return the result rows, or None if the transaction can't continue.
         """
         many = Many(sql, rows or [])
-        statements = [Batch(many, encode(many))] if rows else [Statement(sql, [*parameters])]
+        statements = [ExecuteMany(many, encode(many))] if rows else [Statement(sql, [*parameters])]
         response = yield from self.step(statements, reads=sql.startswith("SELECT"))
         if response.rows is not None:
             return response.rows
@@ -592,7 +592,7 @@ class Transaction:
 
     def step(
         self,
-        statements: list[Statement] | list[Batch],
+        statements: list[Statement] | list[ExecuteMany],
         *,
         reads: bool = False,
         timeout_ms: int = DEADLINE_MS,

@@ -33,7 +33,7 @@ from raftsql.replica.vacuum import LocalVacuum, VacuumStatus
 from raftsql.replica.vacuum_round import VacuumRound
 from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
-from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.scheduler import TransactionScheduler
 from raftsql.sql.commands import (
     ErrorCode,
@@ -116,7 +116,7 @@ _respond_committed = PendingCommits._respond_committed
 
 
 def _last_change_without_batches(self: PendingCommits) -> int:
-    indexes = [commit.last for commit in self._commits if commit.turn is not Turn.BATCH]
+    indexes = [commit.last for commit in self._commits if commit.purpose is not Purpose.BATCH]
     return max(indexes, default=self._last_applied_change)
 
 

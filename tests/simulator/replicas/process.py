@@ -40,7 +40,7 @@ from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
 from raftsql.replica.vacuum import _Work
 from raftsql.replica.vacuum_round import VacuumRound
-from raftsql.replica.write_queue.lock import Turn
+from raftsql.replica.write_queue.lock import Purpose
 from raftsql.sql.commands import Failed, encode
 from raftsql.sql.cost import Obstacle
 from raftsql.storage.datadir import DataDir, RepairRecord
@@ -219,8 +219,8 @@ class Process:
             assert not self.machine.in_transaction, f"rollback: follower {self.id} has open writes"
         self.sim.maintenance.check_lock(self)
         for earlier, later in pairwise(self.replica.commits._commits):
-            if Turn.BATCH in (earlier.turn, later.turn):
-                self.sim.mixed_commits[later.proposal.term, later.last] = later.turn
+            if Purpose.BATCH in (earlier.purpose, later.purpose):
+                self.sim.mixed_commits[later.proposal.term, later.last] = later.purpose
         self._timer += 1
         wait_us = self.clock.wait_us(int(min(self.node.tick_at, self.replica.wake_at)))
         self.sim.timeline.after(wait_us, self._wake, self.incarnation, self._timer)

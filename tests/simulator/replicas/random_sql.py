@@ -8,7 +8,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from raftsql.sql.commands import Batch, Many, Settings, Statement, Work, encode
+from raftsql.sql.commands import ExecuteMany, Many, Settings, Statement, Work, encode
 
 _FULL_TEXT: Final = "CREATE VIRTUAL TABLE IF NOT EXISTS f USING fts5(x, y)"
 _TRIGGER: Final = (
@@ -82,11 +82,11 @@ def write(rng: Random) -> tuple[Work, bytes]:
     return work, encode(_statements(rng, 1)[0])
 
 
-def step(rng: Random) -> list[Statement] | list[Batch]:
+def step(rng: Random) -> list[Statement] | list[ExecuteMany]:
     """Return the statements of one request in a transaction."""
     if rng.random() < 0.4:
         many = _many(rng)
-        return [Batch(many, encode(many))]
+        return [ExecuteMany(many, encode(many))]
     if rng.random() < 0.2:
         return [Statement(rng.choice(_SAVEPOINTS))]
     return _statements(rng, rng.choice([1, 1, 1, 3]))

@@ -34,7 +34,7 @@ from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NO_NODE, Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.health import Health
-from raftsql.replica.write_queue.lock import Turn
+from raftsql.replica.write_queue.lock import Purpose
 from raftsql.sql.commands import Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
@@ -139,8 +139,8 @@ class Outcome:
     """Number of COMMITs of concurrent transactions, by outcome."""
     interventions: int = 0
     """Number of times that an operator chose whose data to keep."""
-    mixed_commits: Counter[Turn] = field(default_factory=Counter)
-    """Number of batches that ran on top of a transaction, and the reverse, by kind of turn."""
+    mixed_commits: Counter[Purpose] = field(default_factory=Counter)
+    """Number of batches that ran on top of a transaction, and the reverse, by purpose."""
     vacuums: int = 0
     maintenance: Counter[str] = field(default_factory=Counter)
     """Number of handovers and VACUUMs that have ended, by outcome."""
@@ -210,7 +210,7 @@ class ReplicaSimulation:
         self.is_always_burst = scenario is Scenario.CONTENTION
         self.reads = self.transactions = self.crashes = 0
         self.concurrent_commits: Counter[str] = Counter()
-        self.mixed_commits: dict[tuple[int, int], Turn] = {}
+        self.mixed_commits: dict[tuple[int, int], Purpose] = {}
         """The commits that were pending with the other kind of writer, by term and index."""
         self.processes: dict[NodeId, Process] = {}
         self._snapshot_count = 0
