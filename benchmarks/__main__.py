@@ -15,26 +15,29 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks import availability, network, operations, plan, systems
+from benchmarks import availability, difficult, network, operations, plan, systems
 from benchmarks.availability import hosts
-from benchmarks.availability.events import EVENTS, Event
+from benchmarks.availability.events import EVENTS
 from benchmarks.databases import measure_cost, measure_isolation
+from benchmarks.difficult.events import EVENTS as DIFFICULT_EVENTS
 from benchmarks.results import PUBLISHED, RAFTSQL, ROOT
 from benchmarks.runner import Runner
 from benchmarks.systems.base import System, output_of
 
 SMOKE_SHRINK = 200
-OPT_IN = "large", "databases", "pauses", "availability"
+OPT_IN = "large", "databases", "pauses", "availability", "difficult"
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
-def steps(shrink: int, events: Sequence[Event] = EVENTS) -> dict[str, Callable[[Runner], None]]:
-    """Return the steps of a run by name."""
+def steps(shrink: int, prefixes: tuple[str, ...] = ("",)) -> dict[str, Callable[[Runner], None]]:
+    """Return the steps of a run by name. `prefixes` selects the events."""
+    events = [event for event in EVENTS if event.name.startswith(prefixes)]
+    misbehaviors = [event for event in DIFFICULT_EVENTS if event.name.startswith(prefixes)]
 
     def scale_clients(runner: Runner) -> None:
         runner.stop_clusters()
@@ -74,6 +77,7 @@ def steps(shrink: int, events: Sequence[Event] = EVENTS) -> dict[str, Callable[[
         "databases-cost": partial(measure_cost, shrink=shrink),
         "pauses": partial(availability.compare, events=events, shrink=shrink),
         "availability": partial(availability.measure, events=events, shrink=shrink),
+        "difficult": partial(difficult.measure, events=misbehaviors, shrink=shrink),
     }
 
 
@@ -145,12 +149,16 @@ def parse_arguments() -> argparse.Namespace:
         help=f"Steps to run, by name or prefix (default: all except {', '.join(OPT_IN)}): "
         f"{', '.join(names)}",
     )
-    add("--events", nargs="+", metavar="NAME", default=[""], help="Availability events to run, "
-        f"by name or prefix (default: all): {', '.join(each.name for each in EVENTS)}")  # fmt: skip
+    add("--events", nargs="+", metavar="NAME", default=[""], help="Events of the steps "
+        "availability and difficult, by name or prefix (default: all): "
+        + ", ".join(each.name for each in (*EVENTS, *DIFFICULT_EVENTS)))  # fmt: skip
     add("--seconds", type=float, help="Measured time of each turn in seconds (default: 3)")
     add("--turns", type=int, help="Number of turns for each system (default: 3)")
     add("--smoke", action="store_true", help="Check that the suite works, using tiny data sets")
-    add("--no-peers", action="store_true", help="Measure only raftsql")
+    add("--systems", nargs="+", metavar="NAME", default=[""], help="Systems to measure, by name "
+        "or prefix, such as PostgreSQL (default: all that are installed)")  # fmt: skip
+    add("--no-peers", dest="systems", action="store_const", const=[RAFTSQL],
+        help=f"Short for --systems {RAFTSQL}")  # fmt: skip
     add("--no-delay", action="store_true", help="Measure only on loopback")
     add(
         "--directory",
@@ -195,10 +203,9 @@ def main() -> int:
         network.enter_namespace()
     for signal_number in STOP_SIGNALS:
         signal.signal(signal_number, _interrupt)
-    events = [event for event in EVENTS if event.name.startswith(tuple(options.events))]
     selected = {
         name: step
-        for name, step in steps(SMOKE_SHRINK if options.smoke else 1, events).items()
+        for name, step in steps(SMOKE_SHRINK if options.smoke else 1, tuple(options.events)).items()
         if name.startswith(tuple(options.only))
     }
     options.directory.mkdir(parents=True, exist_ok=True)
@@ -206,9 +213,11 @@ def main() -> int:
         network.available_networks() as networks,
         tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory.resolve()) as temporary,
     ):
-        installed = systems.installed()
-        if options.no_peers:
-            installed = {name: each for name, each in installed.items() if RAFTSQL in name}
+        installed = {
+            name: system
+            for name, system in systems.installed().items()
+            if name.startswith(tuple(options.systems))
+        }
         directory = Path(temporary)
         conditions = describe_conditions(options, installed.values(), networks, directory)
         runner = Runner(

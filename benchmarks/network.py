@@ -11,6 +11,7 @@ from __future__ import annotations
 import fcntl
 import multiprocessing
 import os
+import re
 import select
 import socket
 import struct
@@ -18,8 +19,8 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from benchmarks.results import DELAYED, LOOPBACK
@@ -33,9 +34,14 @@ UNSHARE = ["unshare", "--net", "--map-user=65534", "--map-group=65534", "--keep-
 """The command that creates the namespace. PostgreSQL requires a user ID other than 0."""
 
 
+def is_private() -> bool:
+    """Return whether this program runs in its own network namespace."""
+    return IN_NAMESPACE in os.environ
+
+
 def enter_namespace() -> None:
     """Restart this program in a new network namespace, if the system permits that."""
-    if IN_NAMESPACE in os.environ:
+    if is_private():
         return
     try:
         trial = [*UNSHARE, "ip", "tuntap", "add", DEVICE, "mode", "tun"]
@@ -55,7 +61,7 @@ def enter_namespace() -> None:
 @contextmanager
 def available_networks() -> Iterator[list[str]]:
     """Set up the namespace, and yield the names of the networks that `use` accepts."""
-    if IN_NAMESPACE not in os.environ:
+    if not is_private():
         yield [LOOPBACK]
         return
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
@@ -92,6 +98,24 @@ def use(network: str) -> Iterator[None]:
         yield
     finally:
         _ip(f"route delete {route}")
+
+
+@contextmanager
+def silenced(process_group: int, ports: Sequence[int]) -> Iterator[None]:
+    """Drop the packets that a process group's open connections send to some ports.
+
+    That includes the kernel's acknowledgments, so the servers see a host that has vanished.
+    """
+    assert is_private(), "the rules must not affect other programs"
+    listing = subprocess.run(["ss", "-Htnp"], check=True, capture_output=True, text=True).stdout
+    with ExitStack() as rules:
+        for source, destination, pid in re.findall(r":(\d+) +\S+:(\d+) .*?pid=(\d+)", listing):
+            with suppress(ProcessLookupError):
+                if int(destination) in ports and os.getpgid(int(pid)) == process_group:
+                    rule = f"priority 0 ipproto tcp sport {source} dport {destination} blackhole"
+                    _ip(f"rule add {rule}")
+                    rules.callback(_ip, f"rule delete {rule}")
+        yield
 
 
 def round_trips(seconds: float) -> list[float]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from benchmarks import plan
 from benchmarks.availability import disks
 from benchmarks.availability.events import EVENTS, MIGRATION_EVENTS, Event
+from benchmarks.difficult import events as difficult_events
 from benchmarks.results import (
     CONCURRENT,
     DELAYED,
@@ -365,6 +366,39 @@ def disruptions(results: Results, events: Sequence[Event] = EVENTS) -> str:
     return table(header, rows, labels=2)
 
 
+def difficult(results: Results) -> str:
+    """Return what difficult clients have cost the other clients of each system."""
+
+    def figure(cell: Cell | None, name: str) -> str:
+        if cell is None or cell.error:
+            return "n/a" if cell is None else "**failed**"
+        if (value := cell.figures[name]) is None:
+            return f"over {difficult_events.LIMITS[name]}"
+        if name == "rolled_back":
+            return "yes" if value else "no"
+        return f"{value:,.0f}" if value >= 10 else f"{value:.1f}"
+
+    def total(counts: Sequence[float]) -> str:
+        return number(sum(counts)) if counts else "n/a"
+
+    systems, rows, measured = (LOGIN, POSTGRESQL), [], ([], [])
+    for event in difficult_events.EVENTS:
+        cells = [results.find(event.scenario, LOOPBACK, system) for system in systems]
+        if any(cells):
+            rows += [
+                [event.title if not position else "", title, *(figure(c, name) for c in cells)]
+                for position, (name, title) in enumerate(event.figures.items())
+            ]
+        for cell, successes in zip(cells, measured, strict=True):
+            if cell and not cell.error:
+                successes.append(cell)
+    if rows:
+        failures = (total([cell.figures["failures"] for cell in each]) for each in measured)
+        rows.append(["All events", "Failed or unanswered requests", *failures])
+        rows.append(["", "Elections", total([cell.elections for cell in measured[0]]), "n/a"])
+    return table(["Event", "Measurement", RAFTSQL, POSTGRESQL], rows, labels=2)
+
+
 def _range(cell: Cell) -> str:
     return f"{number(min(cell.values))} to {number(max(cell.values))}"
 
@@ -443,7 +477,7 @@ def charted(results: Results) -> dict[str, str]:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
-    **{f.__name__: f for f in (databases, isolation)},
+    **{f.__name__: f for f in (databases, isolation, difficult)},
     **{f.__name__: f for f in (availability, exceptions, pauses, migrations, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }

@@ -72,6 +72,8 @@ class Cell(msgspec.Struct, omit_defaults=True):
     disruption: Disruption | None = None
     baseline_seconds: float | None = None
     """The duration of the statement that an event is about, for comparison with its pauses."""
+    figures: dict[str, float | None] = {}
+    """What a difficult client has cost the others. None is a wait that didn't end in time."""
     error: str = ""
 
     @property

@@ -159,9 +159,12 @@ class Runner:
         self.results.save(self._output)
         minutes, seconds = divmod(int(time.monotonic() - self._started), 60)
         for cell in cells:
-            outcome = f"FAILED: {cell.error}" if cell.error else f"{cell.median:10,.2f} {cell.unit}"
-            if cell.disruption is not None:
-                outcome = f"{cell.disruption}, elections={cell.elections}"
+            if cell.error:
+                outcome = f"FAILED: {cell.error}"
+            elif seen := cell.disruption or cell.figures:
+                outcome = f"{seen}, elections={cell.elections}"
+            else:
+                outcome = f"{cell.median:10,.2f} {cell.unit}"
             print(
                 f"{minutes:2}:{seconds:02}  {cell.scenario:19} {cell.network:10}"
                 f"{cell.system:33} {outcome}",

@@ -45,6 +45,10 @@ def _convert_placeholders(sql: str) -> str:
 class Cluster(base.Cluster):
     stop_signal = signal.SIGQUIT  # SIGKILL would leave shared memory behind.
 
+    def __init__(self, directory: Path, flags: tuple[str, ...] = ()) -> None:
+        super().__init__(directory)
+        self._flags = flags
+
     @classmethod
     def describe(cls) -> tuple[str, str]:
         release = base.output_of(_program("postgres"), "--version").split()[2]
@@ -54,7 +58,7 @@ class Cluster(base.Cluster):
     def command(self, node: int) -> list[str]:
         return [
             _program("postgres"), "-D", str(self.data(node)), "-h", HOST, "-k", "",
-            "-p", str(self.ports[node]), *(f"--{setting}" for setting in SETTINGS),
+            "-p", str(self.ports[node]), *(f"--{setting}" for setting in SETTINGS), *self._flags,
         ]  # fmt: skip
 
     def start(self) -> None:

@@ -77,6 +77,16 @@ def test_transactions_table_shows_checkout_once_both_modes_are_measured() -> Non
     assert "| loopback | 70 | 90 | 0.0% |" in report.transactions(Results(RUNS, cells))
 
 
+def test_difficult_clients_table_shows_endless_pause_and_failed_requests() -> None:
+    figures = {"write_pause": None, "rolled_back": 0, "failures": 7}
+    seen = Cell(
+        "difficult-vanish-migration", LOOPBACK, LOGIN, "today", elections=1, figures=figures
+    )
+    table = report.difficult(Results(RUNS, [seen]))
+    for row in "| over 20 | n/a |", "| no | n/a |", "| 7 | n/a |", "| 1 | n/a |":
+        assert row in table
+
+
 def test_rerun_replaces_only_its_own_cells() -> None:
     kept = [cell("ycsb-b", RAFTSQL, 1), Cell("ycsb-a", DELAYED, RAFTSQL, "today")]
     results = Results(RUNS, [cell("ycsb-a", RAFTSQL, 1), cell("ycsb-a", ETCD, 1), *kept])

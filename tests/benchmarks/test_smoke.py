@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import report
+from benchmarks.difficult.events import EVENTS
 from benchmarks.results import CONCURRENT, LOGIN, LOGIN_CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
@@ -32,3 +34,17 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
     assert list(tmp_path.iterdir()) == [output]
+
+
+@pytest.mark.timeout(600)
+def test_difficult_clients_are_measured(tmp_path: Path) -> None:
+    output = tmp_path / "results.json"
+    command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--only", "difficult"]
+    command += [f"--directory={tmp_path}", f"--output={output}"]
+    with subprocess.Popen(command, cwd=ROOT) as process:
+        try:
+            assert process.wait() == 0
+        finally:
+            process.terminate()
+    table = report.difficult(Results.load(output))
+    assert all(event.title in table for event in EVENTS if not event.drops_packets)
