@@ -76,7 +76,7 @@ class Lost:
     fatal: bool = False
     """Whether retrying is pointless."""
     term: int = 0
-    """The Raft term in which the response was lost, or 0 if it is unknown."""
+    """The Raft term in which the response was lost, or 0 if the node knew of no leader."""
     was_executing: bool = False
     """Whether the leader had sent an `Executing` notice, which marks a long-running statement."""
 

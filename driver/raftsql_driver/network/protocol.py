@@ -424,7 +424,10 @@ class BaseStream:
                 self.discard(frame)
 
     def _lost(self, number: int, reason: str, *, sent: bool) -> Lost:
-        return Lost(reason, sent, term=self.term, was_executing=number in self._executing)
+        # A node without a leader executes nothing. Its term may date from before its restart, or
+        # from a split vote, and would make one failover look like the loss of two leaders.
+        term = self.term if self.leader else 0
+        return Lost(reason, sent, term=term, was_executing=number in self._executing)
 
     def discard(self, response: Any) -> None:
         """Drop a response that arrived too late, and release its cursor on the node."""
