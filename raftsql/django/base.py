@@ -1,5 +1,10 @@
 """The module that Django imports for `"ENGINE": "raftsql.django"`."""
 
+from django.core import checks
+
 from raftsql_driver.django.base import DatabaseWrapper
+from raftsql_driver.django.checks import check_retry_middleware
+
+checks.register(check_retry_middleware)
 
 __all__ = ["DatabaseWrapper"]
