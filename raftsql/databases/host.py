@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
 REMOVAL_POLL_SECONDS = 1.0
 
+PREPARE_WORKERS_SECONDS = 1.0
+"""The interval at which a node makes sure that `main` can start read workers quickly."""
+
 
 class HostServer(NodeServer):
     """A node of `main` that also runs the other databases."""
@@ -87,6 +90,7 @@ class HostServer(NodeServer):
         self._catalog.attach(main, self.supervisor)
         self._spawn(self.supervisor.run())
         self._spawn(self._catalog.clean_up())
+        self._spawn(_keep_workers_prepared(main))
         if self._admin_password:
             self._spawn(self.users.create_first_admin(self._admin_password))
         if self.settings.auto_replace:
@@ -144,3 +148,14 @@ def _read_admin_password(file: str) -> str:
     if problem := password_error(password):
         raise SettingsError(f"admin_password_file: {file}: {problem}")
     return password
+
+
+async def _keep_workers_prepared(main: Database) -> None:
+    """Spare a new leader's first transaction the start of the fork server.
+
+    Replacing the database file stops the fork server, so one call is not enough. The other
+    databases start theirs on demand, because 63 idle ones would take too much memory.
+    """
+    while True:
+        main.prepare_workers()
+        await asyncio.sleep(PREPARE_WORKERS_SECONDS)

@@ -208,6 +208,10 @@ class Database:
         if self._local_reads is not None:
             self._local_reads.start()
 
+    def prepare_workers(self) -> None:
+        """Make sure that a read can get a worker process quickly. That takes about 11 MB."""
+        self._loop.stores.readers.fork_server.start()
+
     async def wait_until_stopped(self) -> None:
         """Wait until `failure` or `must_restart` is set."""
         await self._loop.stopped.wait()

@@ -284,6 +284,8 @@ def serve(requests: socket.socket, listener: socket.socket) -> None:
         vars(import_module(module))["subprocess"] = SimpleNamespace(
             **vars(subprocess) | {"Popen": popen}
         )
+    # Few tests need a read worker, and preparing for one costs each node 0.3 s of CPU time.
+    import_module("raftsql.replica.database").Database.prepare_workers = lambda self: None
     gc.freeze()  # Otherwise each process spends 0.2 s scanning the imported objects at exit.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap the intermediate processes automatically.
     while True:

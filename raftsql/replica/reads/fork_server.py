@@ -1,9 +1,9 @@
 """Starts and kills worker processes through a fork server.
 
 Starting Python takes a hundred times as long as a fork, but a node can't fork safely: it has
-threads, gRPC and open SQLite connections. The first read that needs a worker therefore starts this
-module as a separate process, the fork server. The fork server imports what a worker needs, never
-opens the database, and forks on request.
+threads, gRPC and open SQLite connections. The node therefore starts this module as a separate
+process, the fork server, at the latest when a read needs a worker. The fork server imports what a
+worker needs, never opens the database, and forks on request.
 
 The fork server never runs SQL, so it always notices when its socket closes. It then kills its
 workers and exits. Workers therefore never outlive their node, even if the node is killed while they
@@ -57,6 +57,12 @@ class ForkServer:
         self._process: _Process | None = None
         self._numbers = count(1)
         self.is_closed = False
+
+    def start(self) -> None:
+        """Start the fork server ahead of its first use, unless it is running or closed."""
+        with self._lock, suppress(OSError):  # `start_worker` tries again, and reports the error.
+            if self._process is None and not self.is_closed:
+                self._process = self._spawn()
 
     def start_worker(self, max_memory_bytes: int, reserve_bytes: int) -> tuple[int, socket.socket]:
         """Start a worker and return its number and socket, without waiting for it to be ready.
