@@ -478,7 +478,7 @@ class ErrorCode(IntEnum):
     SERIALIZATION = 38
     """Rows that the transaction read have changed. Retry the whole transaction."""
     CURSOR_CLOSED = 39
-    """The cursor was closed, because it expired or too many were open."""
+    """The cursor's rows were lost, for example with its read view or its leader."""
     TOO_STALE = 40
     """This node's data is older than `max_staleness_ms`."""
     BAD_REQUEST = 41
@@ -491,6 +491,8 @@ class ErrorCode(IntEnum):
     IN_PROGRESS = 45
     """A VACUUM is still running, and the message says how far it is. Retry at once with the same
     sequence number."""
+    CURSOR_EXPIRED = 46
+    """The cursor was idle or open for too long, or never existed. Don't retry automatically."""
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):

@@ -332,8 +332,11 @@ class ClientStream:
         if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
             requests.track(fetch.id, None, Kind.FORWARDED)
             cursor.upstream.forward(msgspec.structs.replace(fetch, cursor=cursor.cursor), self)
-        elif cursor is None or isinstance(cursor, RemoteCursor):
-            self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the cursor was closed or has expired")
+        elif isinstance(cursor, RemoteCursor):
+            self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the connection to the leader was lost")
+        elif cursor is None:
+            reason = "cannot fetch the remaining rows: the cursor has expired; run the query again"
+            self.reject(fetch.id, ErrorCode.CURSOR_EXPIRED, reason)
         else:
             read = Read(
                 cursor.sql, None, Responder(requests, fetch.id), page_rows=fetch.page_rows,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext, suppress
@@ -25,7 +27,8 @@ from tests.django.conftest import connect_databases
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster as SharedNodes
 from tests.support.nodes import Nodes
-from tests.support.waiting import WAIT_TIMEOUT_SECONDS
+from tests.support.usage import family
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 from django.conf import settings  # isort: skip
 from django.core.files.storage import FileSystemStorage  # isort: skip
@@ -175,6 +178,31 @@ def test_request_is_retried_after_conflict(
     assert (response.status_code, response.content) == (200, b"1111")
     (record,) = (each for each in caplog.records if each.name == "raftsql.django")
     assert "/whole" in record.getMessage()
+
+
+@pytest.mark.parametrize("step", ["query", "fetch"])
+def test_request_is_retried_after_its_read_view_is_lost(
+    account: models.Account, database: Any, nodes: SharedNodes, step: str
+) -> None:
+    def kill_workers() -> None:
+        _, _fork_server, *workers = family([nodes.processes[nodes.leader()].pid])
+        for pid in workers:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in workers), "the reaping")
+
+    def view(request: HttpRequest) -> HttpResponse:
+        attempts.append(request)
+        with database.cursor() as cursor:
+            cursor.execute("SELECT zeroblob(200000) FROM json_each('[1, 2, 3, 4, 5]')")
+            if len(attempts) == 1:
+                kill_workers()
+            rows = cursor.fetchall() if step == "fetch" else models.Account.objects.all()
+            return HttpResponse(len(rows))
+
+    attempts: list[HttpRequest] = []
+    response = Client().get("/given", view=view)
+    assert (response.content, len(attempts)) == (b"5" if step == "fetch" else b"1", 2)
 
 
 @pytest.mark.parametrize("has_middleware", [False, True])

@@ -335,7 +335,7 @@ def test_cursor_closes_on_release_or_idle_timeout(harness: StreamHarness) -> Non
         assert harness.stage.io.readers.holds == 0
         assert (
             harness.request(Fetch(harness.next_id(), page.cursor)).error_code
-            == ErrorCode.CURSOR_CLOSED
+            == ErrorCode.CURSOR_EXPIRED
         )
 
 
@@ -352,7 +352,8 @@ def test_cursor_expires_at_max_age(harness: StreamHarness) -> None:
     harness.stream.cursors.expire(harness.stage.now)
     assert harness.stage.io.readers.holds == 0
     assert (
-        harness.request(Fetch(harness.next_id(), page.cursor)).error_code == ErrorCode.CURSOR_CLOSED
+        harness.request(Fetch(harness.next_id(), page.cursor)).error_code
+        == ErrorCode.CURSOR_EXPIRED
     )
 
 
@@ -566,7 +567,7 @@ def test_remote_cursor_expires_when_idle(follower: StreamHarness) -> None:
     follower.stream.cursors.expire(follower.stage.now)
     assert upstream.released == [7]
     assert follower.stream.is_idle
-    assert follower.request(Fetch(2, page.cursor)).error_code == ErrorCode.CURSOR_CLOSED
+    assert follower.request(Fetch(2, page.cursor)).error_code == ErrorCode.CURSOR_EXPIRED
 
 
 def test_relayed_page_that_overflows_queue_fails_without_disconnect(

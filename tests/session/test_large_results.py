@@ -105,7 +105,7 @@ def test_cursor_expires_only_after_its_transaction_has_ended(client: StreamHarne
     assert list(rows_from(client, read)) == EXPECTED
     client.stream.cursors.expire(later + cursors.MAX_CURSOR_IDLE_MS + 1)
     response = client.request(Fetch(client.next_id(), abandoned.cursor))
-    assert response.error_code == ErrorCode.CURSOR_CLOSED
+    assert response.error_code == ErrorCode.CURSOR_EXPIRED
 
 
 def test_open_results_are_limited(client: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:

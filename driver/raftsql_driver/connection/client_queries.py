@@ -178,14 +178,13 @@ class ClientQueries:
         if page is None:
             assert result.done is not None, "a result has a page or a summary"
             return consume(result.done.rows or [])
-        transaction = 0 if current is None else current.number
-        remaining = RemainingRows(state.cluster, result.node, result.serial, page.cursor)
+        remaining = RemainingRows(state.cluster, result.node, result.serial, page.cursor, current)
         try:
             while remaining.number:
                 timeout = deadline - state.cluster.state.clock()
-                remaining.prefetch(timeout, transaction)
+                remaining.prefetch(timeout, current)
                 consume(decode_rows(page.rows))
-                page = yield from remaining.next_page(timeout, transaction)
+                page = yield from remaining.next_page(timeout, current)
         finally:
             remaining.release()
         return consume(decode_rows(page.rows))

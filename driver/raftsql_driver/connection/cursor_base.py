@@ -33,6 +33,7 @@ from raftsql_driver.errors import (
     OperationalError,
     ProgrammingError,
     TimedOut,
+    TransactionLost,
     describe_type,
     from_error_response,
     from_failed,
@@ -57,13 +58,14 @@ from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import LocalRows, Lost, Request, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
+from raftsql_driver.transactions.remote import RemoteTransaction
 
 decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
 _EMPTY: Final[Iterator[Any]] = iter(())
 
-_ROWS_LOST: Final = (ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER)
-"""The error codes that indicate that a node no longer has a cursor's rows. NOT_LEADER is included
+_ROWS_LOST: Final = (ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER, ErrorCode.SHUTTING_DOWN)
+"""The error codes that indicate that a node has lost a cursor's rows. NOT_LEADER is included
 because a follower that forwards rows returns this code after the leader has failed."""
 
 
@@ -76,11 +78,16 @@ class RemainingRows:
     serial: int
     number: int
     """The node's cursor ID for the next page, or 0 if there are no more rows."""
+    transaction: RemoteTransaction | None = None
+    """The transaction in which the query ran."""
     prefetched: Wait | None = None
     """The request for the next page, if it has already been sent."""
 
-    def next_page(self, timeout: float, transaction: int = 0) -> Steps[Page]:
-        """Return the next page. `transaction` is the number of the connection's open transaction.
+    def next_page(self, timeout: float, current: RemoteTransaction | None = None) -> Steps[Page]:
+        """Return the next page. `current` is the connection's open transaction.
+
+        If the rows are lost while the query's transaction is open, that transaction is lost too,
+        because repeating it is the way to get the rows.
 
         If the request fails, the cursor ID in `number` stays set. Later fetches then fail too,
         instead of reporting the end of an incomplete result.
@@ -88,9 +95,7 @@ class RemainingRows:
         step, self.prefetched = self.prefetched, None
         deadline = self.cluster.state.clock() + timeout
         if step is None:
-            outcome = yield Request(
-                self.node, self._fetch(timeout, transaction), deadline, self.serial
-            )
+            outcome = yield Request(self.node, self._fetch(timeout, current), deadline, self.serial)
         else:
             step.deadline = deadline
             outcome = yield step
@@ -110,11 +115,15 @@ class RemainingRows:
             if outcome.timed_out:
                 raise TimedOut(f"timed out waiting for the next rows from {self.node}")
             reason = outcome.reason
-        raise OperationalError(f"cannot fetch the remaining rows: {reason}; run the query again")
+        problem = f"cannot fetch the remaining rows: {reason}"
+        if current is None or current is not self.transaction:
+            raise OperationalError(f"{problem}; run the query again")
+        current.lost = current.lost or TransactionLost(f"{problem}; run the transaction again")
+        raise current.lost
 
-    def prefetch(self, timeout: float, transaction: int = 0) -> None:
+    def prefetch(self, timeout: float, current: RemoteTransaction | None = None) -> None:
         """Request the next page while the application processes the current one."""
-        frame = self._fetch(timeout, transaction)
+        frame = self._fetch(timeout, current)
         self.prefetched = Wait(self._send(frame), frame, self.node, self.serial, 0.0)
 
     def release(self) -> None:
@@ -131,7 +140,8 @@ class RemainingRows:
         if number:
             self._send(Release(number))
 
-    def _fetch(self, timeout: float, transaction: int) -> Fetch:
+    def _fetch(self, timeout: float, current: RemoteTransaction | None) -> Fetch:
+        transaction = 0 if current is None else current.number
         return Fetch(next_id(), self.number, timeout_ms=budget_ms(timeout), transaction=transaction)
 
     def _send(self, frame: Any) -> Any:
@@ -337,7 +347,10 @@ class BaseCursor(Generic[ConnectionT]):
         if page is not None:
             if page.cursor:
                 cluster = self._connection._state.cluster
-                self._remaining = RemainingRows(cluster, result.node, result.serial, page.cursor)
+                current = self._connection._transactions.current
+                self._remaining = RemainingRows(
+                    cluster, result.node, result.serial, page.cursor, current
+                )
             self._load(decode_rows(page.rows), page.columns or [])
         elif done is not None:
             if traits.counts:
@@ -384,11 +397,10 @@ class BaseCursor(Generic[ConnectionT]):
         state.check_open()
         assert remaining is not None, "the caller checks that more rows exist"
         current = self._connection._transactions.current
-        transaction = 0 if current is None else current.number
-        page = yield from remaining.next_page(state.call_timeout, transaction)
+        page = yield from remaining.next_page(state.call_timeout, current)
         self._load(decode_rows(page.rows))
         if remaining.number:
-            remaining.prefetch(state.call_timeout, transaction)
+            remaining.prefetch(state.call_timeout, current)
         else:
             self._remaining = None
 

@@ -387,6 +387,30 @@ def test_lost_rows_are_not_requested_again(failure: Any, kind: type[errors.Error
         script.play(steps, failure)
 
 
+@pytest.mark.parametrize(
+    ("failure", "is_lost"),
+    [
+        (LOST, True),
+        (error_response(ErrorCode.CURSOR_CLOSED), True),
+        (error_response(ErrorCode.NOT_LEADER), True),
+        (error_response(ErrorCode.SHUTTING_DOWN), True),
+        (error_response(ErrorCode.CURSOR_EXPIRED), False),
+        (LATE, False),
+    ],
+)
+@pytest.mark.parametrize("is_own_query", [True, False])
+def test_losing_rows_loses_transaction_of_query(
+    failure: Any, is_lost: bool, is_own_query: bool
+) -> None:
+    script = Script()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    rows = RemainingRows(script, "a:1", 5, 10, current if is_own_query else None)
+    with pytest.raises(errors.OperationalError) as caught:
+        script.play(rows.next_page(5.0, current), failure)
+    expected = is_lost and is_own_query
+    assert (caught.type is errors.TransactionLost, current.lost is not None) == (expected, expected)
+
+
 @pytest.mark.parametrize("error_code", [ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER])
 def test_leader_loss_during_fetch_is_not_outcome_unknown(
     error_code: ErrorCode,
