@@ -19,10 +19,10 @@ _TAGGED: Final = (
 )
 """A SQL expression that returns a TEXT or BLOB value as bytes, prefixed with a type tag."""
 
-Execute: TypeAlias = Callable[[str], Iterable[Sequence[Any]]]
+Query: TypeAlias = Callable[[str], Iterable[Sequence[Any]]]
 
 
-def exact_rows(execute: Execute, table: str, columns: Sequence[str]) -> Iterator[Sequence[Any]]:
+def exact_rows(execute: Query, table: str, columns: Sequence[str]) -> Iterator[Sequence[Any]]:
     """Yield the same rows as `tagged_rows`, but from a faster query while the text is valid.
 
     `execute` must run all queries in one transaction, and raise UnicodeDecodeError for invalid
@@ -40,7 +40,7 @@ def exact_rows(execute: Execute, table: str, columns: Sequence[str]) -> Iterator
 
 
 def tagged_rows(
-    execute: Execute, source: str, columns: Sequence[str], offset: int = 0
+    execute: Query, source: str, columns: Sequence[str], offset: int = 0
 ) -> Iterator[Sequence[Any]]:
     """Yield `SELECT columns FROM source`, with invalid bytes in TEXT decoded by "surrogateescape".
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS, literal
-from raftsql_driver.sql.export import Style, walk
+from raftsql_driver.sql.export import Style, Warn, walk
 from raftsql_shell.output import CommandError
 
 if TYPE_CHECKING:
@@ -17,20 +17,11 @@ TRANSACTION_CHARACTERS: Final = 8 << 20
 """Number of characters after which the dump commits and starts a new transaction."""
 
 
-def dump(
-    connection: Connection, tables: Sequence[str], warn: Callable[[str], None]
-) -> Iterator[str]:
+def dump(connection: Connection, tables: Sequence[str], warn: Warn) -> Iterator[str]:
     """Yield SQL that recreates the given tables, or all tables, with their rows.
 
     `warn` is called with a message for any data that the SQL cannot restore.
     """
-
-    def on_contentless(table: str) -> None:
-        warn(
-            f"{table} is a contentless full-text table, so the dump contains none of its rows;"
-            " repopulate it, or use .backup to keep its index"
-        )
-
     with ExitStack() as stack:
         if not connection.in_transaction:
             connection.execute("BEGIN")
@@ -38,7 +29,7 @@ def dump(
         only = _condition(connection, tables)
         yield "PRAGMA foreign_keys=OFF;\nBEGIN;\n"
         characters = 0
-        for step in walk(connection.execute, Style.SCRIPT, only, on_contentless):
+        for step in walk(connection.execute, Style.SCRIPT, only, warn):
             for sql in step.script():
                 if len(sql) > MAX_STATEMENT_CHARACTERS:
                     warn(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sqlite3
 
+from raftsql_common.exact_rows import Query
 from raftsql_common.tokens import literal
 from raftsql_driver.errors import NotSupportedError
 from raftsql_driver.local.copy import without_adapters
-from raftsql_driver.sql.export import Query, Rows, Style, walk
+from raftsql_driver.sql.export import Rows, Style, walk
 
 
 def copy_database(query: Query, local: sqlite3.Connection) -> None:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftsql_common.exact_rows import tagged_rows
+from raftsql_common.exact_rows import Query, tagged_rows
 from raftsql_common.tokens import WORD, ascii_upper, literal, quoted, terminated, tokenize
 from raftsql_driver.errors import NotSupportedError
 from raftsql_driver.sql.dumps import VirtualTable
 
-Query: TypeAlias = Callable[[str], Iterable[Any]]
+Warn: TypeAlias = Callable[[str], None]
 
 MAX_INSERT_ROWS: Final = 200
 """Maximum number of rows per INSERT. Loading a dump costs one round trip per statement."""
@@ -81,23 +81,18 @@ class Rows(NamedTuple):
 Step: TypeAlias = Statement | Rows
 
 
-def _reject(table: str) -> None:
-    raise NotSupportedError(
-        f"cannot dump {table!r}: a contentless full-text table has no rows to insert; run"
-        " `raftsql backup FILE`"
-    )
+def _reject(problem: str) -> None:
+    raise NotSupportedError(problem)
 
 
-def walk(
-    query: Query, style: Style, only: str = "", on_contentless: Callable[[str], None] = _reject
-) -> Iterator[Step]:
+def walk(query: Query, style: Style, only: str = "", warn: Warn = _reject) -> Iterator[Step]:
     """Yield the steps that recreate a database, which must run with foreign keys turned off.
 
     Args:
         query: The function that runs a query. For a consistent result, use one transaction.
         style: What the steps are for.
         only: A condition on `sqlite_schema` that selects the objects. The default is all of them.
-        on_contentless: Called with the name of a full-text table whose rows the style can't export.
+        warn: Called with a message for rows that the style can't export. The default raises.
     """
     source = f"sqlite_schema WHERE sql IS NOT NULL AND ({only or 1}) ORDER BY rowid"
     objects = list(tagged_rows(query, source, ["type", "name", "sql"]))
@@ -126,12 +121,12 @@ def walk(
             yield _rows(query, name, with_rowid=style is not Style.SQLITE3)
     # Triggers follow the rows, which must not fire them.
     yield from (Statement(name, sql) for kind, name, sql in objects if kind != "table")
-    yield from _counters(query, style, tables, is_partial=bool(only) or style is Style.SCRIPT)
+    yield from _counters(query, style, tables, only)
     if writes_schema:  # RESET also reloads the schema, which now has the virtual tables.
         yield Statement("sqlite_schema", "PRAGMA writable_schema = RESET")
     else:  # An index of external content comes last, because it may read any table or view.
         for table in sorted(virtual.values(), key=lambda table: bool(table.content)):
-            yield from _fill(query, table, on_contentless)
+            yield from _fill(query, table, warn)
 
 
 def _rows(query: Query, table: str, *, with_rowid: bool, where: str = "1") -> Rows:
@@ -145,9 +140,7 @@ def _rows(query: Query, table: str, *, with_rowid: bool, where: str = "1") -> Ro
     return Rows(table, columns, tagged_rows(query, source, columns))
 
 
-def _counters(
-    query: Query, style: Style, tables: dict[str, str], *, is_partial: bool
-) -> Iterator[Step]:
+def _counters(query: Query, style: Style, tables: dict[str, str], only: str) -> Iterator[Step]:
     """Restore the AUTOINCREMENT counters, so that no rowid is reused."""
     names = [
         literal(name)
@@ -156,13 +149,12 @@ def _counters(
     ]
     if names:  # Otherwise the target has no sqlite_sequence, even if the source has.
         table, where = "sqlite_sequence", f"name IN ({', '.join(names)})"
-        yield Statement(table, f'DELETE FROM "{table}"' + (f" WHERE {where}" if is_partial else ""))
+        own = f" WHERE {where}" if only or style is Style.SCRIPT else ""  # Keep other counters.
+        yield Statement(table, f'DELETE FROM "{table}"{own}')
         yield _rows(query, table, with_rowid=style is Style.COPY, where=where)
 
 
-def _fill(
-    query: Query, table: VirtualTable, on_contentless: Callable[[str], None]
-) -> Iterator[Step]:
+def _fill(query: Query, table: VirtualTable, warn: Warn) -> Iterator[Step]:
     """Restore the options and the rows of a virtual table through its module."""
     if table.module == "FTS5":
         config = f"{quoted(f'{table.name}_config')} WHERE k != 'version'"
@@ -170,12 +162,11 @@ def _fill(
             option = f"{literal(key)}, {literal(value)}"
             yield Statement(table.name, f"{table.command}, rank) VALUES ({option})")
     if table.content == "":
-        on_contentless(table.name)
+        warn(f"{table.name} is a contentless full-text table, so only a backup can keep its index")
     elif table.content:
         yield Statement(table.name, f"{table.command}) VALUES ('rebuild')")
     elif table.shadows:
-        rows = tagged_rows(query, quoted(table.name), table.row)
-        yield Rows(table.name, table.row, rows)
+        yield Rows(table.name, table.row, tagged_rows(query, quoted(table.name), table.row))
 
 
 def copy_script(query: Query) -> Iterator[str]:
