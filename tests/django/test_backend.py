@@ -157,10 +157,10 @@ def test_pipeline_rolls_back_with_nested_block(database: Any, account: models.Ac
     assert cents() == 101
 
 
-def test_manual_rollback_to_deferred_savepoint(account: models.Account) -> None:
+def test_manual_rollback_to_deferred_savepoint(database: Any, account: models.Account) -> None:
     with transaction.atomic():
-        first = transaction.savepoint()
-        second = transaction.savepoint()
+        first = database.savepoint()
+        second = database.savepoint()
         transaction.savepoint_commit(second)
         models.Account.objects.update(cents=7)
         transaction.savepoint_rollback(first)

@@ -44,9 +44,9 @@ def test_named_cluster_is_emptied_before_and_after_tests(
 ) -> None:
     creation = database.creation
     monkeypatch.setitem(database.settings_dict["TEST"], "NAME", nodes.url)
-    creation.create_test_db(verbosity=0, serialize=False)
+    creation.create_test_db(verbosity=0)
     models.create()
-    creation.create_test_db(verbosity=0, serialize=False)
+    creation.create_test_db(verbosity=0)
     assert "auth_user" in tables(nodes.url)
     assert "bank_account" not in tables(nodes.url)
     creation.destroy_test_db(nodes.url, verbosity=0)
@@ -68,7 +68,7 @@ def test_starts_temporary_cluster_for_name_derived_by_pytest_django(
 @pytest.mark.slow
 def test_starts_temporary_clusters_without_test_name(database: Any, nodes: AdminCluster) -> None:
     creation = database.creation
-    url = creation.create_test_db(verbosity=0, serialize=False)
+    url = creation.create_test_db(verbosity=0)
     try:
         assert url != nodes.url
         with database.cursor() as cursor:  # A test at a breakpoint keeps its transaction.
