@@ -91,7 +91,7 @@ class _Host:
     unsent: list[Request] = field(default_factory=list)
     """The requests that wait for the end of the running query, which any request would stop."""
     memory_bytes: int = 0
-    """The worker's memory use after its last response."""
+    """The worker's memory use after its last response, less that of read views closed since."""
 
 
 class _State(Enum):
@@ -123,6 +123,8 @@ class ReadView:
         The leader validates them before the first write.
         """
         self.host: _Host | None = None
+        self.memory_bytes = 0
+        """The growth of the worker's memory during this read view's requests."""
         self.jobs: deque[_Job] = deque()
         """The unfinished reads, in order. Only the first one can be running or in a queue."""
 
@@ -396,6 +398,7 @@ class WorkerPool:
         host = self._hosts[worker]
         job = self._running.pop(host)
         view, outcome = job.view, response.outcome
+        view.memory_bytes += response.memory_bytes - host.memory_bytes
         host.memory_bytes = response.memory_bytes
         while host.unsent:
             worker.send(host.unsent.pop(0))
@@ -633,6 +636,8 @@ class WorkerPool:
         host, view.host = view.host, None
         assert host is not None, "the read view has a worker"
         del host.views[view]
+        host.memory_bytes -= max(view.memory_bytes, 0)
+        view.memory_bytes = 0
         if is_open:
             self._tell(host, read_worker.CloseView(view.number))
         self._release_if_empty(host)
@@ -670,6 +675,8 @@ class WorkerPool:
     def evict(self, reason: str) -> int:
         """Close all read views that are open in workers, and return their number."""
         views = [view for host in self._hosts.values() for view in host.views]
+        for host in list(self._running):  # A query may ignore an interrupt, and keep its view.
+            self._forget(host.worker)
         self.close_views(views, reason)
         return len(views)
 
