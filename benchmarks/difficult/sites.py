@@ -57,11 +57,14 @@ class Site:
 
     async def request(self, view: str, **parameters: float) -> str:
         """Return the body of a response. Raises OSError if the request fails."""
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            reader, writer = await asyncio.open_connection(HOST, self._port)
-            with closing(writer):
-                writer.write(f"GET /{view}?{urlencode(parameters)} HTTP/1.0\r\n\r\n".encode())
-                head, _, body = (await reader.read()).decode().partition("\r\n\r\n")
+        try:
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                reader, writer = await asyncio.open_connection(HOST, self._port)
+                with closing(writer):
+                    writer.write(f"GET /{view}?{urlencode(parameters)} HTTP/1.0\r\n\r\n".encode())
+                    head, _, body = (await reader.read()).decode().partition("\r\n\r\n")
+        except TimeoutError:
+            raise TimeoutError(f"/{view} took over {TIMEOUT_SECONDS:.0f} s") from None
         if head.split()[1:2] != ["200"]:
             raise OSError(f"/{view} failed: {self._log.read_text(errors='replace')[-250:]}")
         return body
