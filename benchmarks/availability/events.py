@@ -160,6 +160,7 @@ def _after(site: Site, statement: str) -> None:
 def _migrate_on_deep_queue(site: Site) -> None:
     def migrate(site: Site) -> None:
         with closing(site.operator.connect()) as client:
+            client.execute(f"PRAGMA transaction_timeout = {LONG_SECONDS * 1000:.0f}")
             for statement in "BEGIN", _update(site, 800), _index(400), "COMMIT":
                 client.execute(statement)
 
