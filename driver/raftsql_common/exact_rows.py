@@ -6,6 +6,7 @@ a value is an error. Checksums and dumps need every row.
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
@@ -14,10 +15,15 @@ _MAX_COLUMNS: Final = 2_000
 """SQLite's limit for the columns of a table, and also of a result."""
 
 _TAGGED: Final = (
-    "CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)"
-    " WHEN 'blob' THEN CAST('b' || {0} AS BLOB) ELSE {0} END"
+    "CASE typeof({0}) WHEN 'text' THEN CAST(char(0xFEFF) || {0} AS BLOB)"
+    " WHEN 'blob' THEN CAST(CASE hex('b') WHEN '62' THEN 'b' || {0} ELSE hex({0}) END AS BLOB)"
+    " ELSE {0} END"
 )
-"""A SQL expression that returns a TEXT or BLOB value as bytes, prefixed with a type tag."""
+"""A SQL expression that returns a TEXT or BLOB value as bytes that show its type.
+
+TEXT follows a byte order mark, which shows the database's encoding. A BLOB follows `b`. In a UTF-16
+database it is hexadecimal instead, because `||` would drop an odd last byte.
+"""
 
 Query: TypeAlias = Callable[[str], Iterable[Sequence[Any]]]
 
@@ -62,4 +68,11 @@ def tagged_rows(
 def _untagged(value: Any) -> Any:
     if not isinstance(value, bytes):
         return value
-    return value[1:].decode("utf-8", "surrogateescape") if value.startswith(b"t") else value[1:]
+    if value.startswith(b"b"):
+        return value[1:]
+    if value.startswith(BOM_UTF8):
+        return value.removeprefix(BOM_UTF8).decode("utf-8", "surrogateescape")
+    if value.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+        utf8 = value.decode("utf-16", "surrogatepass").encode("utf-8", "surrogatepass")
+        return utf8.decode("utf-8", "surrogateescape")
+    return bytes.fromhex(value.replace(b"\0", b"").decode())

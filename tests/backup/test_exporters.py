@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 import raftsql
 from raftsql_common.tokens import quoted
+from raftsql_driver.sql.export import copy_script
 from raftsql_driver.testing import clean
 from raftsql_shell.dump import dump
 from tests.driver.fake import FakeServer
@@ -169,6 +170,18 @@ def test_every_export_recreates_database(nodes: Nodes, examples: int) -> None:
     with closing(raftsql.connect(nodes.url, autocommit=True)) as source:
         check()
         clean(source)
+
+
+@pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16le", "UTF-16be"])
+def test_export_reads_every_encoding(encoding: str) -> None:
+    """A restored file keeps its encoding."""
+    values = ["", "b", "\0é\U0001f600", b"", b"\xff", b"\xff\xfe", b"abc", 1.5, None]
+    rows = [(value,) for value in values]
+    with closing(loaded(f"PRAGMA encoding = '{encoding}'; CREATE TABLE t(a)")) as source:
+        source.executemany("INSERT INTO t VALUES (?)", rows)
+        script = "".join(copy_script(source.execute))
+    with closing(loaded(script)) as copy:
+        assert copy.execute("SELECT a FROM t").fetchall() == rows
 
 
 def test_iterdump_equals_that_of_sqlite3(monkeypatch: pytest.MonkeyPatch) -> None:
