@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import socket
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -275,13 +275,26 @@ class Attempt:
         with handshake.translating_errors():
             if address is None:
                 found = dial.numeric_addresses(handshake.host, handshake.port)
-                found = found or await loop.getaddrinfo(
-                    handshake.host, handshake.port, type=socket.SOCK_STREAM
-                )
+                found = found or await _look_up(handshake.host, handshake.port)
                 address = race.resolved(self, dial.distinct_addresses(found), monotonic())
             handshake.stage = Stage.CONNECTION
             await loop.create_connection(lambda: self.connection, *dial.host_and_port(address[1]))
             await self.connection.greet(handshake)
+
+
+async def _look_up(host: str, port: int) -> Any:
+    """Look up a host name in a thread of its own.
+
+    An abandoned lookup would occupy the event loop's small pool, which the password's proof and the
+    application need, and `asyncio.run` would wait for it.
+    """
+    outcome = Future[Any]()
+    outcome.set_running_or_notify_cancel()  # The thread reports even if the attempt is canceled.
+    dial.start_lookup(host, port, outcome.set_result)
+    found = await asyncio.wrap_future(outcome)
+    if isinstance(found, Exception):
+        raise found
+    return found
 
 
 async def open_stream(race: Race[Attempt], credentials: Credentials) -> AsyncStream:
