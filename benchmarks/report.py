@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from benchmarks import plan
 from benchmarks.availability import disks
@@ -21,7 +20,6 @@ from benchmarks.results import (
     CONCURRENT,
     DELAYED,
     ETCD,
-    LOCAL,
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
@@ -31,7 +29,6 @@ from benchmarks.results import (
     ROOT,
     RQLITE,
     RQLITE_RAW,
-    SQLITE,
     Cell,
     Results,
 )
@@ -73,28 +70,6 @@ SERIALIZABLE_BASELINES = {CONCURRENT: RAFTSQL, LOGIN_CONCURRENT: LOGIN}
 """For each system with concurrent transactions, the one that differs only in its mode."""
 LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
 
-
-class Target(NamedTuple):
-    """A minimum for the ratio between one system's median and another's."""
-
-    scenario: str
-    baseline: str
-    minimum: float
-    system: str = RAFTSQL
-    networks: Sequence[str] = NETWORKS
-
-
-TARGETS = [
-    Target("insert-tasks", RQLITE, 3),
-    Target("insert-processes", RQLITE, 1.5),
-    Target("insert-1", RQLITE, 1.3),
-    *(Target(scenario, POSTGRESQL, 0.4, CONCURRENT) for scenario in ("order", "slow-client")),
-    *(Target(f"read-{clients}", RQLITE, 1.5) for clients in ("1", "tasks", "processes")),
-    *(Target(f"ycsb-{letter}", peer, 1) for letter in "ab" for peer in (RQLITE, ETCD)),
-    Target("read-1", RAFTSQL, 8, LOCAL, [LOOPBACK]),
-    Target("read-1", POSTGRESQL, 1, LOCAL, [LOOPBACK]),
-    Target("django", SQLITE, 1 / 1.5, LOCAL),
-]
 
 # Each dimension maps its labels to their scenarios.
 SCALING: dict[str, dict[str, list[plan.Scenario]]] = {
@@ -185,27 +160,6 @@ def summary(results: Results) -> str:
         return NOT_MEASURED
     comparison = table(["Workload", *systems], rows)
     return f"{comparison}\n\n{setup[1]} The network added 1 ms to each round trip."
-
-
-def targets(results: Results) -> str:
-    """Return the table of the targets whose baseline was installed."""
-    rows = []
-    for target in TARGETS:
-        # rqlite is represented by whichever of its clients was faster.
-        baselines = [RQLITE, RQLITE_RAW] if target.baseline == RQLITE else [target.baseline]
-        label = f"{TITLES[target.scenario]}: {target.system} vs. {target.baseline}"
-        goal = f"{target.minimum:.2f}x"
-        for network in target.networks:
-            if not results.find(target.scenario, network, target.baseline):
-                continue
-            ours = results.median(target.scenario, network, target.system)
-            theirs = max(results.median(target.scenario, network, each) or 0 for each in baselines)
-            if ours is None or not theirs:
-                rows.append([label, network, goal, "", "**no result**"])
-            else:
-                outcome = "met" if ours / theirs >= target.minimum else "**missed**"
-                rows.append([label, network, goal, f"{ours / theirs:.2f}x", outcome])
-    return table(["Comparison", "Network", "Target", "Measured", "Result"], rows, labels=2)
 
 
 def transactions(results: Results) -> str:
@@ -476,7 +430,7 @@ def charted(results: Results) -> dict[str, str]:
 
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
-    **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
+    **{f.__name__: f for f in (conditions, summary, transactions, large, details, runs)},
     **{f.__name__: f for f in (databases, isolation, difficult)},
     **{f.__name__: f for f in (availability, exceptions, pauses, migrations, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},

@@ -63,13 +63,6 @@ def test_summary_shows_one_network_with_failures_and_faster_rqlite_client() -> N
     assert "| 200 | 300 | failed |\n" in report.summary(Results(RUNS, cells))
 
 
-@pytest.mark.parametrize(("rate", "outcome"), [(100, "1.50x | met"), (300, "0.50x | **missed**")])
-def test_target_uses_faster_rqlite_client(rate: int, outcome: str) -> None:
-    rates = {RAFTSQL: 150, RQLITE: 10, RQLITE_RAW: rate}
-    cells = [cell("insert-processes", system, value) for system, value in rates.items()]
-    assert outcome in report.targets(Results(RUNS, cells))
-
-
 def test_transactions_table_shows_checkout_once_both_modes_are_measured() -> None:
     cells = [cell("django-checkout", LOGIN, 70)]
     assert report.transactions(Results(RUNS, cells)) == report.NOT_MEASURED
