@@ -19,7 +19,7 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Container
+from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
@@ -90,7 +90,7 @@ def restore(admin: AdminClient, options: argparse.Namespace) -> int:
 
 
 def _approve(
-    admin: AdminClient, contents: Contents, existing: Container[str], flags: _Flags
+    admin: AdminClient, contents: Contents, existing: Collection[str], flags: _Flags
 ) -> None:
     """Check what was read against the cluster, show it, and ask. Raises CommandError."""
     if contents.required_login and not contents.users.get(MAIN) and not admin.users():
@@ -98,7 +98,8 @@ def _approve(
             "the source required a login, but neither this cluster nor the restored data has an"
             " admin; add one with `raftsql user add`, or restore the users of main with --all"
         )
-    plan = check(admin, contents.backups, existing, foreign=flags.foreign)
+    with_users = bool(contents.users.get(MAIN))
+    plan = check(admin, contents.backups, existing, foreign=flags.foreign, with_users=with_users)
     stream = sys.stdout if flags.yes and not flags.json else sys.stderr
     print("\n".join(plan), file=stream, flush=True)
     if not flags.yes:
@@ -199,7 +200,7 @@ def _check_capacity(main: AdminClient, contents: Contents, existing: dict[str, i
 
 
 def _replace_all(
-    main: AdminClient, contents: Contents, existing: Container[str], flags: _Flags
+    main: AdminClient, contents: Contents, existing: Collection[str], flags: _Flags
 ) -> list[dict[str, Any]]:
     """Replace the data and then the users of each database, and return the results."""
     clients = [main.for_database(name) for name in contents.backups]

@@ -2,12 +2,14 @@
 
 A database that has tables is replaced only by its own backup: one from the same cluster, with the
 same name. Any other source needs `--foreign`. `check` applies this rule to all databases of a
-restore before the first one is replaced.
+restore before the first one is replaced. The admins of `main` control every database, so a restore
+that replaces them must be allowed for the tables of all databases.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -16,6 +18,7 @@ from msgspec.structs import asdict
 from raftsql_common.backup_label import Origin, read_label
 from raftsql_common.compression import open_decompressed
 from raftsql_common.file_header import FILE_HEADER_BYTES, header_problem
+from raftsql_common.routing import MAIN
 from raftsql_shell.backup import check_closed, format_progress
 from raftsql_shell.formats import format_value
 from raftsql_shell.output import CommandError, Progress, confirm
@@ -83,19 +86,31 @@ def _format_hint(start: bytes, name: str) -> str:
 
 
 def check(
-    admin: AdminClient, backups: Mapping[str, Backup], existing: Container[str], *, foreign: bool
+    admin: AdminClient,
+    backups: Mapping[str, Backup],
+    existing: Collection[str],
+    *,
+    foreign: bool,
+    with_users: bool = False,
 ) -> list[str]:
     """Apply the rule, and return the lines that show the sources and the target.
 
     `backups` has the replacement for each database. Those that are not `existing` will be created.
     Raises CommandError if any database must not be replaced.
     """
+
+    @cache
+    def target(database: str) -> RestoreTargetResponse:
+        return admin.for_database(database).restore_target()
+
     cluster, refused = admin.restore_target()["cluster"], []
     for database, backup in backups.items():
-        if database in existing and not foreign:
-            target = admin.for_database(database).restore_target()
-            if target["has_tables"] and not backup.belongs_to(database, target):
-                refused.append(f"  {database} has tables, but the source is {backup}\n")
+        if foreign or database not in existing or backup.belongs_to(database, target(database)):
+            continue
+        affected = [database, *existing] if with_users and database == MAIN else [database]
+        if name := next((name for name in affected if target(name)["has_tables"]), ""):
+            replaced = "the source" if name == database else "the source of its admins"
+            refused.append(f"  {name} has tables, but {replaced} is {backup}\n")
     where = f"cluster {cluster} at {','.join(admin.address.nodes)}"
     if refused:
         raise CommandError(
