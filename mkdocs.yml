@@ -75,6 +75,7 @@ nav:
       - Vector search: guides/vectors.md
       - Shell: guides/shell.md
       - Web console: guides/console.md
+      - Desktop tools and notebooks: guides/tools.md
       - Recipes: guides/recipes.md
       - Example applications: examples.md
   - Concepts:

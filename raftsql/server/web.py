@@ -86,7 +86,7 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         # Bypass Starlette's router for SQL, because routing costs about as much as a read.
-        path = scope["path"].removeprefix(scope["root_path"])
+        path = scope["path"].removeprefix(scope["root_path"]) or "/"
         await endpoints.get(path, routes)(scope, receive, send)
 
     return serve

@@ -20,6 +20,7 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     (f"{GUIDES}/http.md", "import { drizzle }"): "run by tests/api/http/test_quickstarts.py",
     (f"{GUIDES}/http.md", "package main"): "run by tests/api/http/test_quickstarts.py",
     (f"{GUIDES}/http.md", "use libsql"): "run by tests/api/http/test_quickstarts.py",
+    (f"{GUIDES}/tools.md", "raftsql run"): "Harlequin is not a dependency",
     ("docs/internals/raft-scenarios.md", "# A voter grants"): "run by tests/raft",
     (f"{OPERATIONS}/certificates.md", "mv /etc/raftsql/new"): "run by tests/operations",
     (f"{OPERATIONS}/certificates.md", "cat /etc/raftsql/new"): "run by tests/operations",

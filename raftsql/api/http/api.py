@@ -56,6 +56,12 @@ PIPELINE: Final = Endpoint(
     (hrana.PipelineResponse,),
     "Run statements with the Hrana protocol of libSQL and Turso",
 )
+STATEMENTS: Final = Endpoint(
+    query.run_statements,
+    query.StatementsBody,
+    (list[query.StatementResponse],),
+    "Run statements with libSQL's first protocol, as its JDBC driver does",
+)
 ENDPOINTS: Final = {
     "/query": Endpoint(
         query.query,
@@ -79,6 +85,7 @@ ENDPOINTS: Final = {
         (dict[str, Any],),
         "Stream large results with the Hrana protocol",
     ),
+    "/": STATEMENTS,
 }
 
 
@@ -101,8 +108,8 @@ class Api:
         return self._server.bootstrap.me.node
 
     def routes(self) -> list[Route]:
-        index = [Route(path, self._index) for path in ("/", "/v2", "/v3")]
-        return [Route("/openapi.json", self._openapi), *index]
+        index = [Route(path, self._index) for path in ("/v2", "/v3")]
+        return [Route("/openapi.json", self._openapi), Route("/version", _version), *index]
 
     async def _index(self, _: Request) -> Response:
         """List the endpoints. libSQL clients request /v2 or /v3 to detect the protocol version."""
@@ -110,7 +117,7 @@ class Api:
             f"{endpoint.method:4} {path:13} {endpoint.summary}"
             for path, endpoint in ENDPOINTS.items()
         ]
-        pages = ["GET  /openapi.json, /metrics, /livez, /readyz"]
+        pages = ["GET  /openapi.json, /version, /metrics, /livez, /readyz"]
         if self._server.settings.console:
             pages.append("GET  /console/")
         text = "\n".join([f"raftsql {raftsql.__version__}", *lines, *pages])
@@ -140,6 +147,8 @@ class Api:
     async def _respond(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
         """Authenticate the caller before the body is read, and run the request."""
         scope, headers = exchange.scope, exchange.headers
+        if endpoint is STATEMENTS and scope["method"] in ("GET", "HEAD"):
+            return await self._index(Request(scope))
         if scope["method"] != endpoint.method:
             return PlainTextResponse("Method Not Allowed", 405, {"allow": endpoint.method})
         if is_cross_site(scope, headers):  # Without users, any web page could otherwise run SQL.
@@ -170,6 +179,11 @@ class Api:
         if self._supervisor is not None:
             self._supervisor.cancel()
         await self.sessions.store.close()
+
+
+async def _version(_: Request) -> Response:
+    """Name the server. The JDBC driver expects a name, a version and some further text."""
+    return PlainTextResponse(f"raftsql {raftsql.__version__} (SQL over HTTP)\n")
 
 
 def error_response(error: Exception, path: str) -> ASGIApp:

@@ -1,8 +1,8 @@
-"""`POST /query` and `GET /watch`: SQL as plain JSON, for curl and small applications.
+"""`POST /query`, `POST /` and `GET /watch`: SQL as plain JSON, for curl and small applications.
 
-With an `Idempotency-Key` header, a write is applied exactly once, even if the request is repeated
-or sent to a different node. Each key identifies a client session whose only write is the request
-carrying that key. A retry receives the original result.
+With an `Idempotency-Key` header, a write to `/query` is applied exactly once, even if the request
+is repeated or sent to a different node. Each key identifies a client session whose only write is
+the request carrying that key. A retry receives the original result.
 """
 
 from __future__ import annotations
@@ -136,6 +136,57 @@ def rows_json(rows: list[Any]) -> bytes:
 
 def _value_json(value: Any) -> Any:
     return {"blob": base64.b64encode(value).decode()} if type(value) is bytes else value
+
+
+# `POST /` is the protocol that libSQL had before Hrana. DBeaver's JDBC driver speaks only this one.
+# It is a list of queries under other field names.
+
+
+class StatementWithParameters(msgspec.Struct):
+    """One statement and its parameters."""
+
+    q: str
+    params: list[Any] | dict[str, Any] | None = None
+
+
+class StatementsBody(msgspec.Struct):
+    """The statements to run as one transaction."""
+
+    statements: list[str | StatementWithParameters]
+
+
+class StatementResult(msgspec.Struct):
+    """The rows of one statement, and the number of rows that it changed."""
+
+    columns: list[str]
+    rows: list[list[Any]]
+    rows_written: int
+
+
+class StatementResponse(msgspec.Struct):
+    """The response to one statement."""
+
+    results: StatementResult
+
+
+async def run_statements(exchange: Exchange, body: StatementsBody) -> ASGIApp:
+    """Run one statement, or several as one transaction."""
+    check_statement_count(len(body.statements))
+    queries = [
+        Query(item) if isinstance(item, str) else Query(item.q, item.params)
+        for item in body.statements
+    ]
+    async with exchange.open_session() as session:
+        if len(queries) == 1:
+            results = [await _single(exchange, session, queries[0], has_key=False)]
+        else:
+            results = (await _transaction(exchange, session, queries)).results
+    return JsonResponse([_statement_response(result) for result in results])
+
+
+def _statement_response(result: QueryResult) -> StatementResponse:
+    columns, rows = result.columns or [], result.rows or []
+    return StatementResponse(StatementResult(columns, rows, result.changes or 0))
 
 
 # `GET /watch?table=person` streams changes as server-sent events. Each event's ID is its position.

@@ -84,6 +84,7 @@ async def test_enforces_authentication_and_permissions(tmp_path: Path) -> None:
             status, payload = await post(intruder, "/query", create)
             assert (status, payload["code"]) == (401, "UNAUTHORIZED")
             assert (await post(intruder, "/v3/pipeline", {"requests": []}))[0] == 401
+            assert (await post(intruder, "/", {"statements": ["SELECT 1"]}))[0] == 401
         by_token = Client(node.address, f"Bearer root:{PASSWORD}")
         assert (await post(by_token, "/query", {"sql": "SELECT 1"}))[0] == 200
 

@@ -84,6 +84,19 @@ def test_list_runs_as_one_transaction(client: Client) -> None:
 
 @pytest.mark.e2e
 @pytest.mark.smoke
+def test_first_libsql_protocol_runs_statements_as_one_transaction(client: Client) -> None:
+    insert = {"q": "INSERT INTO t VALUES (?, ?)", "params": [1, "one"]}
+    status, failure = client.post("/", {"statements": [insert, insert]})
+    assert (status, "UNIQUE" in failure["error"]) == (409, True)
+    written = {"results": {"columns": [], "rows": [], "rows_written": 1}}
+    read = {"results": {"columns": ["x"], "rows": [["one"]], "rows_written": 0}}
+    assert client.post("/", {"statements": [insert, "SELECT x FROM t"]}) == (200, [written, read])
+    assert client.post("/", {"statements": ["SELECT x FROM t"]}) == (200, [read])
+    assert client.rejected("/", {"statements": ["BEGIN"]})[0] == 400
+
+
+@pytest.mark.e2e
+@pytest.mark.smoke
 def test_large_result_is_complete_or_rejected(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) "
     actual = client.rows(numbers.format(30_000) + "SELECT i, 'abc' FROM n")
@@ -598,6 +611,7 @@ def test_rejects_oversized_body(client: Client) -> None:
 )  # fmt: skip
 def test_rejects_cross_site_requests(client: Client, headers: dict[str, str]) -> None:
     assert client.rejected("/query", {"sql": "DROP TABLE t"}, **headers)[0] == 403
+    assert client.rejected("/", {"statements": ["DROP TABLE t"]}, **headers)[0] == 403
     assert client.rows("SELECT * FROM t") == []
 
 
@@ -606,7 +620,8 @@ def test_rejects_cross_site_requests(client: Client, headers: dict[str, str]) ->
 def test_openapi_describes_endpoints_and_responses(client: Client) -> None:
     actual = json.loads(client.send("/openapi.json")[1])
     for path, methods in actual["paths"].items():
-        assert client.send(path, None if "post" in methods else {})[0] == 405
+        status = client.send(path, None if "post" in methods else {})[0]
+        assert status == (200 if path == "/" else 405)  # GET / is the index.
     schemas = actual["components"]["schemas"]
     missing = set(re.findall('"#/components/schemas/([^"]+)"', json.dumps(actual))) - set(schemas)
     assert (len(actual["paths"]), missing) == (len(ENDPOINTS), set())
