@@ -247,6 +247,10 @@ class ReadValidator:
         plan = statements.compiler.describe(read.sql, self._user)
         if read.is_comparable:
             statements.compiler.examine(read.sql, read.parameters, plan, self._user)
+        return self._conflicts(read, plan)
+
+    def _conflicts(self, read: RecordedRead, plan: CompiledStatement) -> bool:
+        """Only the reads that may be affected count toward the limits."""
         return self._may_be_affected(read, plan) and not self._is_confirmed(read, plan)
 
     @cached_property
@@ -267,8 +271,7 @@ class ReadValidator:
             read.is_comparable
             and read.cursor not in self._read_set.open_cursors
             and not plan.calls_counters  # The counters here are not the client's.
-            and self._rows <= MAX_COMPARED_ROWS
-            and self._size <= MAX_COMPARED_BYTES
+            and _is_within_limits(self._rows, self._size)
             and self._repeat(read, plan)
         )
 
@@ -297,18 +300,28 @@ class PlainReadValidator(ReadValidator):
     ) -> None:
         super().__init__(plain.uncommitted.writer, read_set, entries, user)
         self._plain, self._clock_ms, self._seed = plain, clock_ms, seed
+        self._can_repeat_all = _is_within_limits(
+            sum(read.length for read in read_set), sum(read.size for read in read_set)
+        )
 
     def _has_changed(self, read: RecordedRead) -> bool:
         if not read.is_comparable or read.failed is not None or read.cursor is not None:
             raise Detour(Obstacle.AFTER_UNUSUAL_READ)
         plan = self._plain.plan(read.sql, self._user)
-        # Repeating a plain query is faster than finding out which tables have changed.
+        if not self._can_repeat_all:
+            return self._conflicts(read, plan)
+        # No limit can be reached, so the order of the checks doesn't affect the verdict. Repeating
+        # a plain query is faster than finding out which tables have changed.
         return not self._is_confirmed(read, plan) and self._may_be_affected(read, plan)
 
     def _repeat(self, read: RecordedRead, plan: CompiledStatement) -> bool:
         statement = Statement(read.sql, read.parameters)
         done = self._plain.run(plan, statement, self._clock_ms, self._seed, 0)
         return read.matches(plan.columns, iter(done.rows or ()))
+
+
+def _is_within_limits(rows: int, size: int) -> bool:
+    return rows <= MAX_COMPARED_ROWS and size <= MAX_COMPARED_BYTES
 
 
 def _is_same_failure(read: RecordedRead, current: Failed) -> bool:

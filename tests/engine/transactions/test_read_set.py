@@ -259,6 +259,20 @@ def test_falls_back_to_tables_beyond_each_limit(
     assert client.changed(checks=20) is not None
 
 
+@pytest.mark.parametrize("limit", ["MAX_COMPARED_ROWS", "MAX_COMPARED_BYTES"])
+def test_reads_of_unaffected_tables_do_not_count_toward_limits(
+    client: ReadingClient, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(read_set, limit, 50)
+    for number in range(60):
+        client.read("SELECT * FROM parent WHERE id = ?", [number % 3 + 1])
+    client.read("SELECT n FROM other WHERE id = ?", [1])
+    client.harness.sql("UPDATE other SET n = 'x' WHERE id = 2")
+    assert client.changed() is None
+    client.harness.sql("UPDATE other SET n = 'x' WHERE id = 1")
+    assert client.changed() is not None
+
+
 def test_any_write_conflicts_when_read_set_overflows(
     client: ReadingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
