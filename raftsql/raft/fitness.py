@@ -32,7 +32,8 @@ class OwnWork(Enum):
     SOME = auto()
     """A statement, or a copy of the database. It explains any save that is not very slow."""
     BULK = auto()
-    """A large write or checkpoint, which can fill the disk's queue. It explains all but a hang."""
+    """A large write or its checkpoint, which can fill the disk's queue. It explains all but a
+    hang."""
 
 
 class LagMonitor:

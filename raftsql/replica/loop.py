@@ -43,7 +43,7 @@ from raftsql.replica.applier import Applier
 from raftsql.replica.cluster_clock import ClusterClock
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.compaction import Checkpoints, LogCompaction
-from raftsql.replica.files.disk_space import DiskSpace
+from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
 from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot
 from raftsql.replica.files.own_work import OwnWorkMeter
 from raftsql.replica.files.stores import Stores, open_node
@@ -325,6 +325,8 @@ class ReplicaLoop:
             is_writing=not self.database.is_idle,
             is_checkpointing=not self.checkpoints.is_idle,
             has_jobs=not self.installer.jobs.is_idle,
+            wal_bytes=wal_file_bytes(self.stores.database),
+            committed_bytes=self.machine.wal_bytes,
             unsynced_bytes=self.checkpoints.unsynced_bytes,
         )
         self.replica.expire(work=work)

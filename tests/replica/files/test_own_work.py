@@ -16,7 +16,13 @@ from tests.support.running_replica import FutureResponder, running
 from tests.support.waiting import until
 
 NONE, SOME, BULK = OwnWork
-IDLE = {"is_writing": False, "is_checkpointing": False, "has_jobs": False, "unsynced_bytes": 0}
+
+
+def wal(size: int, committed: int, unsynced: int) -> dict[str, int]:
+    return {"wal_bytes": size, "committed_bytes": committed, "unsynced_bytes": unsynced}
+
+
+IDLE = {"is_writing": False, "is_checkpointing": False, "has_jobs": False} | wal(0, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -40,10 +46,29 @@ def test_work_is_bulk_from_its_first_16_mib_until_it_ends(
         assert meter.sample(**IDLE | {"is_writing": is_writing}) is expected
 
 
-def test_only_large_checkpoint_explains_slow_saves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(platform, "written_bytes", iter([0, 1 << 20, 20 << 20]).__next__)
+@pytest.mark.parametrize("is_writing", [False, True])
+def test_small_writes_are_never_bulk_work(
+    monkeypatch: pytest.MonkeyPatch, is_writing: bool
+) -> None:
+    """A slow disk keeps the checkpoint thread busy, and lets the WAL grow."""
+    written = 0
+    monkeypatch.setattr(platform, "written_bytes", lambda: written)
     meter = OwnWorkMeter()
-    assert [meter.sample(**IDLE | {"is_checkpointing": True}) for _ in "12"] == [NONE, BULK]
+    busy = IDLE | {"is_writing": is_writing, "is_checkpointing": True}
+    for written in range(0, 60 << 20, 300_000):
+        assert meter.sample(**busy | wal(written, written, written)) is not BULK
+
+
+def test_large_write_is_bulk_work_until_it_is_checkpointed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "written_bytes", lambda: 0)
+    meter, large = OwnWorkMeter(), 20 << 20
+    copying = IDLE | {"is_checkpointing": True}
+    assert meter.sample(**IDLE | wal(large, 0, large)) is BULK
+    assert meter.sample(**IDLE | wal(large, large, large)) is BULK
+    assert meter.sample(**copying | wal(large, large, 0)) is BULK
+    assert meter.sample(**IDLE | wal(large, large, 0)) is NONE
+    for size in range(0, 2 * large, 1 << 20):  # The WAL has restarted.
+        assert meter.sample(**copying | wal(size, size, size)) is NONE
 
 
 async def test_large_transaction_is_bulk_work_between_its_statements(
