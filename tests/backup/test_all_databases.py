@@ -309,14 +309,15 @@ def test_only_own_backup_replaces_tables_without_foreign(
         assert nodes.run("restore", places["here"] / "plain/billing.db", "--yes", url=url).code == 0
 
 
-@pytest.mark.parametrize("selection", ["--all", "--only=main"])
 def test_one_foreign_database_among_several_stops_the_whole_restore(
-    old: Old, other: AdminCluster, selection: str
+    old: Old, other: AdminCluster
 ) -> None:
     query(url_of(other, database="orders"), "CREATE TABLE mark(a)")
     add_user(url_of(other), "production", "admin")
-    result = other.run("restore", selection, old.directory / "plain", "--yes", url=url_of(other))
-    assert (result.code, "orders has tables" in result.err) == (1, True)
+    for selection in ("--all", "--only=main"):  # The admins of main control orders too.
+        arguments = "restore", selection, old.directory / "plain", "--yes"
+        result = other.run(*arguments, url=url_of(other))
+        assert (result.code, "orders has tables" in result.err) == (1, True), result.err
     for name in DATABASES:
         tables = "SELECT name FROM sqlite_schema WHERE name IN ('t', 'mark')"
         assert query(url_of(other, database=name), tables) == [("mark",)] * (name == "orders")
