@@ -85,11 +85,11 @@ async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
 async def retry_async(
     attempt: Callable[[bool], Awaitable[T]], max_retries: int, is_retryable: IsRetryable
 ) -> T:
-    """Await `attempt(is_retry)` until it succeeds, with exponential backoff."""
+    """Await `attempt(has_conflicted)` until it succeeds, with exponential backoff."""
     retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
-            return await attempt(retries.failures > 0)
+            return await attempt(retries.has_conflicted)
         except Exception as error:
             if (delay := retries.next_delay(error)) is None:
                 raise
@@ -480,8 +480,8 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         """
         self._check_no_transaction()
 
-        async def attempt(is_retry: bool) -> T:
-            async with self.transaction("IMMEDIATE" if is_retry else None):
+        async def attempt(has_conflicted: bool) -> T:
+            async with self.transaction("IMMEDIATE" if has_conflicted else None):
                 return await work(self)
 
         return await retry_async(

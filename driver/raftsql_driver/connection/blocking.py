@@ -101,11 +101,11 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
 
 
 def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetryable) -> T:
-    """Call `attempt(is_retry)`, and retry up to `max_retries` times after a retryable error."""
+    """Call `attempt(has_conflicted)`, and retry up to `max_retries` times."""
     retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
-            result = attempt(retries.failures > 0)
+            result = attempt(retries.has_conflicted)
             break
         except Exception as error:
             if (delay := retries.next_delay(error)) is None:
@@ -524,8 +524,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         The transaction is committed if `work` returns, and rolled back if it raises. Only
         `SerializationFailure` and its subclass `TransactionLost` cause a retry. Any other exception
         propagates immediately. The first attempt uses the mode that `isolation_level` selects, such
-        as `"CONCURRENT"`. Retries use exponential backoff. A retry acquires the write lock before
-        its first statement, which rules out another conflict.
+        as `"CONCURRENT"`. Retries use exponential backoff. After a conflict, a retry acquires the
+        write lock before its first statement, which rules out another one.
 
         `work` may be called more than once, so it must not have side effects outside the database.
 
@@ -548,8 +548,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """
         self._check_no_transaction()
 
-        def attempt(is_retry: bool) -> T:
-            with self.transaction("IMMEDIATE" if is_retry else None):
+        def attempt(has_conflicted: bool) -> T:
+            with self.transaction("IMMEDIATE" if has_conflicted else None):
                 return work(self)
 
         return retry(attempt, max_retries, lambda error: isinstance(error, SerializationFailure))

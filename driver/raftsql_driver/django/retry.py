@@ -45,7 +45,7 @@ def run_transaction(
     Register such side effects with `transaction.on_commit()`.
 
     The first attempt uses the database's `isolation_level` option if that level is serializable,
-    such as `"CONCURRENT"`. Retries take the write lock first, so that they can't conflict again.
+    such as `"CONCURRENT"`. After a conflict, a retry takes the write lock first.
 
     Args:
         work: The function to run. It takes no arguments.
@@ -65,8 +65,8 @@ def run_transaction(
     configured, commits = connection.transaction_level, connection.committed_writes
     first_level = configured if configured in SERIALIZABLE else "SERIALIZABLE"
 
-    def attempt(is_retry: bool) -> T:
-        level = _LOCKING if is_retry else first_level
+    def attempt(has_conflicted: bool) -> T:
+        level = _LOCKING if has_conflicted else first_level
         with connection.isolated(level), transaction.atomic(using=using, durable=True):
             return work()
 

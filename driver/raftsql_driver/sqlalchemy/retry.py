@@ -26,29 +26,29 @@ if TYPE_CHECKING:  # This import requires greenlet, which is optional in SQLAlch
 T = TypeVar("T")
 
 
-def _level(connection: Connection, is_retry: bool) -> str:
+def _level(connection: Connection, has_conflicted: bool) -> str:
     """Return the isolation level for a transaction's first attempt or for a retry.
 
-    The first attempt keeps the configured level if it is serializable. A retry acquires the write
-    lock before its first statement, which rules out another conflict.
+    The first attempt keeps the configured level if it is serializable. After a conflict, a retry
+    acquires the write lock before its first statement, which rules out another one.
     """
-    if is_retry:
+    if has_conflicted:
         return "IMMEDIATE"
     configured: str = connection.get_isolation_level()
     return configured if configured in ("CONCURRENT", "IMMEDIATE") else "SERIALIZABLE"
 
 
-def _isolate_connection(connection: Connection, is_retry: bool) -> None:
-    options: dict[str, Any] = {"isolation_level": _level(connection, is_retry)}
+def _isolate_connection(connection: Connection, has_conflicted: bool) -> None:
+    options: dict[str, Any] = {"isolation_level": _level(connection, has_conflicted)}
     connection.execution_options(**options)
 
 
-def _isolate_session(session: Session, is_retry: bool) -> None:
+def _isolate_session(session: Session, has_conflicted: bool) -> None:
     # The level can't be changed once the session has a connection, so read the configured level
     # from a separate connection.
     bind = session.get_bind()
     with bind.connect() if isinstance(bind, Engine) else nullcontext(bind) as connection:
-        options: dict[str, Any] = {"isolation_level": _level(connection, is_retry)}
+        options: dict[str, Any] = {"isolation_level": _level(connection, has_conflicted)}
     session.connection(execution_options=options)
 
 
@@ -68,7 +68,7 @@ def run_transaction(
     called more than once, so it must not have side effects outside the database.
 
     The first attempt uses the engine's isolation level if it is `CONCURRENT` or `IMMEDIATE`, and
-    `SERIALIZABLE` otherwise. Retries use `IMMEDIATE`, which rules out another conflict.
+    `SERIALIZABLE` otherwise. After a conflict, a retry uses `IMMEDIATE`, which rules out another.
 
     Args:
         begin: An `Engine` or a `sessionmaker`.
@@ -85,14 +85,14 @@ def run_transaction(
             `raftsql.SerializationFailure` or `raftsql.OutcomeUnknown`.
     """
 
-    def attempt(is_retry: bool) -> T:
+    def attempt(has_conflicted: bool) -> T:
         if isinstance(begin, Engine):
             with begin.connect() as connection:
-                _isolate_connection(connection, is_retry)
+                _isolate_connection(connection, has_conflicted)
                 with connection.begin():
                     return work(connection)
         with begin.begin() as session:
-            _isolate_session(session, is_retry)
+            _isolate_session(session, has_conflicted)
             return work(session)
 
     return retry(attempt, max_retries, _is_retryable)
@@ -123,14 +123,14 @@ async def run_async_transaction(
     """
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    async def attempt(is_retry: bool) -> T:
+    async def attempt(has_conflicted: bool) -> T:
         if isinstance(begin, AsyncEngine):
             async with begin.connect() as connection:
-                await connection.run_sync(_isolate_connection, is_retry)
+                await connection.run_sync(_isolate_connection, has_conflicted)
                 async with connection.begin():
                     return await work(connection)
         async with begin.begin() as session:
-            await session.run_sync(_isolate_session, is_retry)
+            await session.run_sync(_isolate_session, has_conflicted)
             return await work(session)
 
     return await retry_async(attempt, max_retries, _is_retryable)

@@ -10,8 +10,7 @@ from raftsql_driver.errors import TransactionLost, suspected_of_crash
 from raftsql_driver.failover.retries import LostLeaders
 
 MAX_RETRIES: Final = 10
-"""Default number of retries of a transaction. A retry acquires the write lock before its first
-statement, so the retry can't conflict with other transactions."""
+"""Default number of retries of a transaction."""
 
 _MAX_BACKOFF_S: Final = 1.0
 
@@ -26,6 +25,12 @@ class TransactionRetries:
         self._is_retryable = is_retryable
         self._lost_leaders = LostLeaders()
         self.failures = 0
+        self.has_conflicted = False
+        """Whether the next attempt should take the write lock first, so that it can't conflict.
+
+        A lost transaction is no reason for that. Many are lost at once, and the slow readers among
+        them would then block all writers in turn.
+        """
 
     def next_delay(self, error: Exception) -> float | None:
         """Return the seconds to wait before the next attempt, or None if the error is not retried.
@@ -34,12 +39,12 @@ class TransactionRetries:
         framework's exception gets a note instead, because applications expect its class.
         """
         self.failures += 1
-        for candidate in (
-            error,
-            error.__cause__,
-        ):  # SQLAlchemy and Django wrap the driver's errors.
-            if isinstance(candidate, TransactionLost) and candidate._lost is not None:
-                self._lost_leaders.add(candidate._lost)
+        # SQLAlchemy and Django wrap the driver's errors.
+        lost = [each for each in (error, error.__cause__) if isinstance(each, TransactionLost)]
+        self.has_conflicted |= not lost
+        for each in lost:
+            if each._lost is not None:
+                self._lost_leaders.add(each._lost)
         if self._lost_leaders.max_term:
             if isinstance(error, TransactionLost):
                 raise suspected_of_crash() from error

@@ -647,7 +647,7 @@ def test_run_transaction_rejects_async_function(table: Connection) -> None:
         table.run_transaction(insert)
 
 
-def test_run_transaction_retries_lost_transaction_with_write_lock(
+def test_run_transaction_takes_write_lock_only_after_a_conflict(
     table: Connection, server: FakeServer
 ) -> None:
     modes = []
@@ -656,13 +656,15 @@ def test_run_transaction_retries_lost_transaction_with_write_lock(
         assert connection._transactions.current is not None
         modes.append(connection._transactions.current.begin.name)
         connection.execute(INSERT)
-        if len(modes) < 3:
+        if len(modes) in (1, 3):
             server.break_streams()
+        elif len(modes) == 2:
+            raise errors.SerializationFailure("conflict")
         connection.execute(INSERT)
         return "done"
 
     assert table.run_transaction(work) == "done"
-    assert modes == ["DEFERRED", "IMMEDIATE", "IMMEDIATE"]
+    assert modes == ["DEFERRED", "DEFERRED", "IMMEDIATE", "IMMEDIATE"]
     assert server.query("SELECT count(*) FROM t") == [(2,)]
 
 
