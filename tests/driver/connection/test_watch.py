@@ -180,7 +180,8 @@ def test_restore_raises_changes_lost(cluster: Cluster, tmp_path: Path) -> None:
     with raftsql.connect(node.url, autocommit=True) as connection:
         connection.execute(PERSON)
         watch = connection.watch("person")
-        assert program("restore", str(backup), "--yes", "--url", node.url).returncode == 0
+        restored = program("restore", str(backup), "--foreign", "--yes", "--url", node.url)
+        assert restored.returncode == 0
         with pytest.raises(raftsql.ChangesLost, match="the database was restored"):
             next(watch)
         later = connection.watch("person")
