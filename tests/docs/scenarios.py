@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
+from urllib.parse import urlsplit
 
 from pyrage.x25519 import Identity
 
@@ -264,6 +265,9 @@ def deleted_accounts(session: Session) -> None:
 
     def add_database(_: Session, line: str) -> str:
         session.run("raftsql database create orders")
+        # A backup is dated by the last write. Without one, its time would be unknown.
+        url = urlsplit(session.environment["RAFTSQL_URL"])._replace(path="/orders").geturl()
+        session.run(f"raftsql '{url}' -c 'CREATE TABLE item(name)'")
         return line
 
     def wait_for_archives(_: Session, line: str) -> str:
