@@ -67,7 +67,8 @@ def test_does_not_start_command_if_cluster_is_unreachable(
 @pytest.mark.parametrize("options", ["-I", "-uE", "-X dev -S"])
 def test_rejects_python_that_ignores_the_environment(options: str) -> None:
     script = Path("script")
-    script.write_text(f"#!{sys.executable} {options}\n{WRITE}")
+    # A shebang can't name `sys.executable` if that path has a space.
+    script.write_text(f"#!/usr/bin/python3 {options}\n{WRITE}")
     script.chmod(0o755)
     for command in ([sys.executable, *options.split(), "script"], ["./script"]):
         assert main(["run", "--sqlite", f"app.db={URL}", "--", *command]) == 2
