@@ -25,6 +25,7 @@ from raftsql_shell.admin import AdminClient, NodeStatus, Unreachable
 from raftsql_shell.backup import format_progress, receive
 from raftsql_shell.output import Progress
 from tests.support.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -257,6 +258,10 @@ def test_backup_fails_if_node_becomes_unresponsive(
     monkeypatch.setattr(channels, "KEEPALIVE_SECONDS", 0.1)
     monkeypatch.setattr(channels, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        # Skip the health check, as if the node had answered it before it fell silent.
+        connected = address, channels.open_channel(address, None, WAIT_TIMEOUT_SECONDS)
+        monkeypatch.setattr("raftsql_shell.admin.connect", lambda *_: connected)
 
         def greet() -> None:
             connections.append(listener.accept()[0])
@@ -265,8 +270,7 @@ def test_backup_fails_if_node_becomes_unresponsive(
         connections: list[socket.socket] = []
         greeting = threading.Thread(target=greet)
         greeting.start()
-        address = f"127.0.0.1:{listener.getsockname()[1]}"
-        with pytest.raises(Unreachable, match=address):
+        with pytest.raises(Unreachable, match=f"backup failed: the node at {address}"):
             receive(AdminClient(parse(address)).backup(address), BytesIO())
         greeting.join()
         connections[0].close()
