@@ -25,7 +25,7 @@ def faulty() -> Iterator[FaultyNodes]:
 
 @pytest.mark.parametrize("fault", ["slow", "hang", "hang at WAL restart"])
 def test_leader_with_sick_disk_hands_over(faulty: FaultyNodes, fault: str) -> None:
-    sick = faulty.leader()
+    sick = faulty.wait_for_leader(voters=3)
     knobs = faulty.knobs[sick]
     with closing(raftsql.connect(faulty.url, autocommit=True)) as connection:
         with Load(faulty.url) as load:

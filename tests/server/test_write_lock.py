@@ -185,8 +185,8 @@ def test_statement_timeout_stops_endless_write(nodes: AdminCluster, autocommit: 
     with client.connect(nodes.url, autocommit=autocommit) as connection:
         connection.execute("CREATE TABLE t(a)")
         connection.commit()
-        connection.execute("PRAGMA statement_timeout = 300")
         connection.execute("INSERT INTO t VALUES(0)")
+        connection.execute("PRAGMA statement_timeout = 300")
         with pytest.raises(client.TimedOut, match="statement_timeout_ms"):
             connection.execute(f"{ENDLESS} INSERT INTO t SELECT i FROM n WHERE i % 1000 = 0")
         connection.rollback()

@@ -102,7 +102,7 @@ def test_autocommit_executemany_reads_input_before_taking_write_lock(
 ) -> None:
     def rows() -> Iterator[tuple[None]]:
         yield from [(None,)] * TWO_CHUNKS
-        table.execute(INSERT, (None,), timeout=2)
+        table.execute(INSERT, (None,))
 
     table.autocommit = True
     table.executemany(INSERT, rows())

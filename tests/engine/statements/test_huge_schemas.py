@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-import time
+import tracemalloc
 from unittest.mock import patch
 
 import apsw
@@ -86,10 +86,15 @@ def test_checksum_covers_table_with_most_columns(harness: Harness) -> None:
 
 
 def test_watch_does_not_copy_definition_for_each_column(harness: Harness) -> None:
-    harness.sql(f"CREATE TABLE t(/*{'x' * 500_000}*/ {COLUMNS})")
-    start = time.process_time()
-    harness.apply(harness.log.append(CommandKind.WATCH, None))
-    assert time.process_time() - start < 0.5
+    comment = "x" * 500_000
+    harness.sql(f"CREATE TABLE t(/*{comment}*/ {COLUMNS})")
+    tracemalloc.start()
+    try:
+        harness.apply(harness.log.append(CommandKind.WATCH, None))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 100 * len(comment)
 
 
 def test_names_of_lost_tables_do_not_add_up(
