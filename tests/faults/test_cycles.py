@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import pytest
@@ -142,6 +143,6 @@ def test_reports_shortest_cycle() -> None:
 
 
 def test_finds_large_component_without_recursion() -> None:
-    ring = {n: {(n + 1) % 50_000} for n in range(50_000)}
-    (component,) = strong_components(ring)
-    assert len(component) == 50_000
+    size = 2 * sys.getrecursionlimit()
+    (component,) = strong_components({n: {(n + 1) % size} for n in range(size)})
+    assert len(component) == size

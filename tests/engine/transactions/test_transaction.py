@@ -166,7 +166,8 @@ def test_failed_statement_keeps_transaction_open(pair: Pair) -> None:
 def test_aborted_transaction_rejects_statements_until_rollback(pair: Pair, sql: str) -> None:
     transaction = pair.leader.machine.begin_transaction(ON)
     pair.run(transaction, "INSERT INTO t VALUES (1, 1, 1)")
-    assert isinstance(pair.run(transaction, sql), Failed)
+    failed = execute(transaction, sql, clock_ms=pair.leader.log.clock_ms, checks=20)
+    assert isinstance(failed, Failed)
     assert transaction.aborted
     for later in ("SELECT 1", "INSERT INTO u VALUES (1)"):
         result = pair.run(transaction, later)

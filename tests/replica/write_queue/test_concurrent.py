@@ -9,7 +9,8 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.statements.runner import Statements
-from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES, MAX_HISTORY_STATEMENTS
+from raftsql.engine.transactions import concurrent
+from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES
 from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.replica.requests import Write
@@ -293,18 +294,22 @@ def test_own_explicit_id_does_not_take_reserved_autoincrement_id(node: ReplicaHa
 
 # Falling back to the write lock.
 
+HISTORY_STATEMENTS = 8
 FALLBACKS = {
     "ddl": ["CREATE INDEX i ON t (y)"],
     "virtual table": ["INSERT INTO search VALUES ('word')"],
     "insert select": ["INSERT INTO t (y) SELECT 1"],
     "target of a trigger": ["INSERT INTO audit VALUES (1)"],
-    "many statements": ["UPDATE t SET y = y + 1 WHERE x = 1"] * MAX_HISTORY_STATEMENTS,
+    "many statements": ["UPDATE t SET y = y + 1 WHERE x = 1"] * HISTORY_STATEMENTS,
     "large statement": [f"UPDATE t SET y = '{'y' * MAX_HISTORY_BYTES}' WHERE x = 1"],
 }
 
 
 @pytest.mark.parametrize("kind", FALLBACKS)
-def test_falls_back_to_write_lock(node: ReplicaHarness, kind: str) -> None:
+def test_falls_back_to_write_lock(
+    node: ReplicaHarness, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(concurrent, "MAX_HISTORY_STATEMENTS", HISTORY_STATEMENTS)
     node.wrote("CREATE VIRTUAL TABLE search USING fts5 (body)")
     node.wrote("CREATE TABLE audit (n)")
     node.wrote("CREATE TRIGGER log AFTER DELETE ON t BEGIN INSERT INTO audit VALUES (0); END")
