@@ -99,8 +99,6 @@ clean: ## Remove the virtual environment, the built site and the caches
 
 ##@ Tests
 
-# The markers divide the tests into three disjoint sets, so every test belongs to exactly one.
-IS_FAST := (smoke or not (e2e or slow))
 # The tests sync thousands of small files, so they use tmpfs if it is large and memory is plentiful.
 TMPFS = $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && \
 	awk '/^MemAvailable/ {exit $$2 < 16e6}' /proc/meminfo && \
@@ -111,12 +109,12 @@ NIGHTLY := test-long test-random test-sqlalchemy test-django simulate simulate-r
 	fuzz exactly-once faults faults-databases faults-mutants soak
 
 test: $(STAMP) ## Run the fast tests, and smoke tests of every feature on real nodes
-	$(PYTEST) $(PARALLEL) -m "not nightly and $(IS_FAST)"
+	$(PYTEST) $(PARALLEL) --tier fast
 
 test-full: test test-slow ## Run all tests that a change must pass
 
 test-slow: $(STAMP) ## Run the part of test-full that is not in test
-	$(PYTEST) $(PARALLEL) -m "not nightly and not $(IS_FAST)" --durations 10
+	$(PYTEST) $(PARALLEL) --tier slow --durations 10
 
 test-nightly: ## Run everything that is not in test-full, which takes hours
 	$(MAKE) --keep-going $(NIGHTLY)
@@ -124,8 +122,8 @@ test-nightly: ## Run everything that is not in test-full, which takes hours
 # The flood tests run one at a time, because they assert that no election happens. So do the
 # quickstarts, whose compilers use every core.
 test-long: $(STAMP) ## Run the tests that are marked nightly (needs an idle machine and the network)
-	$(PYTEST) -m nightly -k "floods or quickstarts"
-	$(PYTEST) $(PARALLEL) -m nightly -k "not (floods or quickstarts)"
+	$(PYTEST) --tier nightly -k "floods or quickstarts"
+	$(PYTEST) $(PARALLEL) --tier nightly -k "not (floods or quickstarts)"
 
 test-random: $(STAMP) ## Run the property tests with new random examples
 	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile random
