@@ -50,6 +50,8 @@ class Event:
         site.cell = cell
         with site.preparing():
             site.load(self.megabytes)
+            if site.has_own_disks:
+                site.cluster.cache_databases()
         self.run(site)
 
 

@@ -69,6 +69,11 @@ class Hosts(raftsql.Cluster):
                 disk.trim()
                 disk.limit(self._speed)
 
+    def cache_databases(self) -> None:
+        """Read each database into the page cache, from which some hosts evict idle pages."""
+        for disk in self.disks.values():
+            output_of("dd", f"if={disk.path}/database.db", "of=/dev/null", "bs=1M")
+
     @contextmanager
     def configured(self, **settings: int) -> Iterator[None]:
         """Change reloadable settings for the duration of a block."""
