@@ -6,6 +6,7 @@
 - `runner` measures the systems in alternating turns, using the client processes in `workers`.
 - `network` delays packets.
 - `operations` times failover, backup, restore and joining a node.
+- `failover` compares crashes and switchovers with those of PostgreSQL with Patroni.
 - `difficult` measures what slow and dead clients cost the others.
 - `results` stores the measurements, which `report` and `charts` turn into documentation.
 """

@@ -20,7 +20,7 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks import availability, difficult, network, operations, plan, systems
+from benchmarks import availability, difficult, failover, network, operations, plan, systems
 from benchmarks.availability import hosts
 from benchmarks.availability.events import EVENTS
 from benchmarks.databases import measure_cost, measure_isolation
@@ -38,6 +38,7 @@ def steps(shrink: int, prefixes: tuple[str, ...] = ("",)) -> dict[str, Callable[
     """Return the steps of a run by name. `prefixes` selects the events."""
     events = [event for event in EVENTS if event.name.startswith(prefixes)]
     misbehaviors = [event for event in DIFFICULT_EVENTS if event.name.startswith(prefixes)]
+    comparisons = *plan.comparisons(shrink), *plan.dqlite_comparisons(shrink)
 
     def scale_clients(runner: Runner) -> None:
         runner.stop_clusters()
@@ -68,7 +69,11 @@ def steps(shrink: int, prefixes: tuple[str, ...] = ("",)) -> dict[str, Callable[
     return {
         # Failover comes first, because a node restarts fastest while its database is empty.
         **{name: partial(operations.measure_failover, name=name) for name in operations.FAILURES},
-        **{each.name: partial(Runner.measure, scenario=each) for each in plan.comparisons(shrink)},
+        **{
+            name: partial(failover.measure, name=name, shrink=shrink)
+            for name in (plan.CRASH, plan.SWITCHOVER)
+        },
+        **{each.name: partial(Runner.measure, scenario=each) for each in comparisons},
         "scale-clients": scale_clients,
         "scale-size": scale_size,
         "scale-nodes": scale_cluster,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from benchmarks import results
 from benchmarks.results import CONCURRENT, ETCD, LOCAL, POSTGRESQL, RAFTSQL, RQLITE, SQLITE
@@ -18,6 +18,9 @@ from benchmarks.workloads.transactions import Order, SlowClient, TpcB
 REPLICATED = (RAFTSQL, RQLITE, ETCD, POSTGRESQL)
 TRANSACTIONAL = (RAFTSQL, CONCURRENT, POSTGRESQL)
 FAILOVER = (RAFTSQL, RQLITE, ETCD)
+WITH_DQLITE = (RAFTSQL, results.DQLITE, POSTGRESQL)
+WITH_PATRONI = (RAFTSQL, results.PATRONI, results.PATRONI_TIGHT)
+CRASH, SWITCHOVER = "patroni-crash", "patroni-switchover"
 
 TASK_COUNTS = (1, 8, 64, 256)
 CLUSTER_SIZES = {
@@ -80,6 +83,19 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         Scenario("slow-client", "Inserts beside a slow transaction, 4 processes", SlowClient(),
                  TRANSACTIONAL, processes=5),
     ]  # fmt: skip
+
+
+def dqlite_comparisons(shrink: int = 1) -> list[Scenario]:
+    """Return the scenarios that compare raftsql with dqlite and PostgreSQL.
+
+    A run replaces all results of a scenario. These have their own names, so that measuring them
+    leaves the comparison with rqlite as it is.
+    """
+    return [
+        replace(scenario, name=f"dqlite-{scenario.name}", systems=WITH_DQLITE)
+        for scenario in comparisons(shrink)
+        if scenario.name in ("insert-1", "insert-processes", "read-1", "read-processes", "tpc-b")
+    ]
 
 
 def client_scaling(tasks: int, shrink: int = 1) -> list[Scenario]:

@@ -28,6 +28,9 @@ RQLITE_WEAK = "rqlite, weak reads"
 RQLITE_RAW = "rqlite, minimal client"
 ETCD = "etcd"
 POSTGRESQL = "PostgreSQL"
+PATRONI = "Patroni, default"
+PATRONI_TIGHT = "Patroni, tightest"
+DQLITE = "dqlite"
 SQLITE = "SQLite"
 
 

@@ -129,8 +129,14 @@ class Runner:
         system_names: Sequence[str],
         set_up: Callable[[System], None],
         turn: Callable[[System, Tally], None],
+        *,
+        networks: Sequence[str] = (),
+        turns: int = 0,
     ) -> None:
-        """Set up each installed system, then let the systems take turns on each network."""
+        """Set up each installed system, then let the systems take turns on each network.
+
+        The networks and the number of turns default to those of the run.
+        """
         systems = [self.systems[each] for each in system_names if each in self.systems]
         self.stop_clusters(keep=[system.cluster for system in systems])
         errors = {}
@@ -138,14 +144,14 @@ class Runner:
             with recording_failure(outcome := Cell(name, "", system.name, self.run)):
                 set_up(system)
             errors[system.name] = outcome.error
-        for net in self._networks:
+        for net in networks or self._networks:
             tallies = [
                 Tally(Cell(name, net, system.name, self.run, error=errors[system.name]))
                 for system in systems
             ]
             order = list(zip(systems, tallies, strict=True))
             with network.use(net):
-                for _ in range(self._turns):
+                for _ in range(turns or self._turns):
                     for system, tally in order:
                         if not tally.cell.error:
                             with recording_failure(tally.cell):
@@ -181,7 +187,7 @@ class Runner:
             rows_before = workload.count_rows(client)
             self._pool.send(processes, "prepare", Job(system, endpoint, workload, scenario.tasks))
             self._pool.receive(processes)
-            _wait_until_idle(self.seconds * SETTLE_FRACTION)
+            wait_until_idle(self.seconds * SETTLE_FRACTION)
             start = time.monotonic() + seconds * WARM_UP_FRACTION
             self._pool.send(processes, "run", Sample(start, start + seconds))
             tally.round_trips += network.round_trips(start + seconds - time.monotonic())
@@ -196,7 +202,7 @@ class Runner:
         tally.cell.values.append(round(operations * workload.units_per_operation / seconds, 1))
 
 
-def _wait_until_idle(seconds: float) -> None:
+def wait_until_idle(seconds: float) -> None:
     """Wait for the previous system's background work, until less than half of a core is busy."""
     deadline, interval = time.monotonic() + seconds, 0.04
     while time.monotonic() + interval < deadline:

@@ -6,7 +6,7 @@ import importlib
 
 from benchmarks.systems.base import System
 
-MODULES = ["raftsql", "rqlite", "etcd", "postgresql", "sqlite"]
+MODULES = ["raftsql", "rqlite", "etcd", "postgresql", "patroni", "dqlite", "sqlite"]
 
 
 def installed() -> dict[str, System]:

@@ -74,6 +74,9 @@ class Cluster(ABC):
     """Server processes on the loopback address. Nodes are numbered from 0."""
 
     stop_signal: ClassVar = signal.SIGKILL
+    ready_seconds: ClassVar = TIMEOUT_SECONDS
+    renewal_seconds = 0.0
+    """The interval at which the leader renews a lock in another service, if it has one."""
 
     def __init__(self, directory: Path, size: int = 3) -> None:
         self.directory = directory
@@ -117,9 +120,19 @@ class Cluster(ABC):
             if (code := process.poll()) is not None:
                 log = (self.directory / f"node{node}.log").read_text(errors="replace")
                 raise RuntimeError(f"node {node} exited with code {code}: {log[-200:]}")
-        leader = wait_for(self.find_leader, f"a leader in {self.directory.name}")
+        leader = wait_for(
+            self.find_leader, f"a leader in {self.directory.name}", self.ready_seconds
+        )
         others = [port for port in self.ports if port != leader]
         return Endpoint((leader, *others), self.data(len(self.ports) - 1))
+
+    def crash(self, node: int) -> None:
+        self.processes[node].kill()
+        self.processes[node].wait()
+
+    def switch_over(self, leader: int) -> None:
+        """Make the leader hand over to another node, and wait until it has done so."""
+        raise NotImplementedError
 
     def stop(self) -> None:
         for process in self.processes.values():

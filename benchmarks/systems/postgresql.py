@@ -27,14 +27,15 @@ SETTINGS = [
 
 
 @cache
-def _program(name: str) -> str:
+def program(name: str) -> str:
     """Return the path of a server program. Debian installs these programs outside PATH."""
     debian = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"))
     return shutil.which(name) or (str(debian[-1]) if debian else name)
 
 
-def _conninfo(port: int) -> str:
-    return f"host={HOST} port={port} user=bench dbname=postgres sslmode=disable"
+def conninfo(*ports: int) -> str:
+    addresses = f"host={','.join(HOST for _ in ports)} port={','.join(map(str, ports))}"
+    return f"{addresses} user=bench dbname=postgres sslmode=disable"
 
 
 @cache
@@ -51,23 +52,23 @@ class Cluster(base.Cluster):
 
     @classmethod
     def describe(cls) -> tuple[str, str]:
-        release = base.output_of(_program("postgres"), "--version").split()[2]
+        release = base.output_of(program("postgres"), "--version").split()[2]
         settings = ", ".join(f"`{setting}`" for setting in SETTINGS)
         return f"PostgreSQL {release}", f"1 primary and 2 standbys, READ COMMITTED, {settings}"
 
     def command(self, node: int) -> list[str]:
         return [
-            _program("postgres"), "-D", str(self.data(node)), "-h", HOST, "-k", "",
+            program("postgres"), "-D", str(self.data(node)), "-h", HOST, "-k", "",
             "-p", str(self.ports[node]), *(f"--{setting}" for setting in SETTINGS), *self._flags,
         ]  # fmt: skip
 
     def start(self) -> None:
         options = ["--auth=trust", "--username=bench", "--locale=C", "--encoding=UTF8", "--no-sync"]
-        base.output_of(_program("initdb"), *options, self.data(0))
+        base.output_of(program("initdb"), *options, self.data(0))
         for standby in range(1, len(self.ports)):
             shutil.copytree(self.data(0), self.data(standby))
             (self.data(standby) / "standby.signal").touch()
-            setting = f"primary_conninfo = '{_conninfo(self.ports[0])}'\n"
+            setting = f"primary_conninfo = '{conninfo(self.ports[0])}'\n"
             (self.data(standby) / "postgresql.auto.conf").write_text(setting)
         self.start_node(0)
         base.wait_for(lambda: self._count_standbys() == 0, "the primary")
@@ -78,7 +79,7 @@ class Cluster(base.Cluster):
         return self.ports[0] if self._count_standbys() == len(self.ports) - 1 else None
 
     def _count_standbys(self) -> int:
-        with psycopg.connect(_conninfo(self.ports[0])) as connection:
+        with psycopg.connect(conninfo(self.ports[0])) as connection:
             query = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'"
             return connection.execute(query).rowcount
 
@@ -89,8 +90,11 @@ class Client(base.Client):
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._port = endpoint.ports[0]
-        self._connection = psycopg.connect(_conninfo(self._port), autocommit=True)
+        self._connection = psycopg.connect(self.conninfo(endpoint), autocommit=True)
         self._cursor = self._connection.cursor()
+
+    def conninfo(self, endpoint: Endpoint) -> str:
+        return conninfo(endpoint.ports[0])
 
     def close(self) -> None:
         self._connection.close()
@@ -118,8 +122,8 @@ class AsyncClient(base.AsyncClient):
     library = f"{Client.library}, asyncio"
 
     async def open(self, endpoint: Endpoint) -> None:
-        conninfo = _conninfo(endpoint.ports[0])
-        self._connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True)
+        primary = conninfo(endpoint.ports[0])
+        self._connection = await psycopg.AsyncConnection.connect(primary, autocommit=True)
         self._cursor = self._connection.cursor()
 
     async def close(self) -> None:

@@ -61,6 +61,9 @@ class Cluster(base.Cluster):
                 return port if all(each["ready"] for each in statuses.values()) else None
         return None
 
+    def switch_over(self, leader: int) -> None:
+        AdminClient(parse(url_of(self.ports[leader], user=self.admin))).transfer(0)
+
 
 class LocalCluster(Cluster):
     """Local reads make every follower apply each write at once, so they get their own cluster."""

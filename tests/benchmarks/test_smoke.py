@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import report
+from benchmarks import plan, report
 from benchmarks.difficult.events import EVENTS
 from benchmarks.results import CONCURRENT, LOGIN, LOGIN_CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--no-delay"]
-    command += ["--only", "insert-tasks", "tpc-c", "django"]
+    command += ["--only", "insert-tasks", "tpc-c", "django", "patroni"]
     command += [f"--directory={tmp_path}", f"--output={output}"]
     with subprocess.Popen(command, cwd=ROOT) as process:
         try:
@@ -31,6 +31,8 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN_CONCURRENT) is not None
+    assert results.median(plan.CRASH, LOOPBACK, RAFTSQL) is not None
+    assert results.median(plan.SWITCHOVER, LOOPBACK, RAFTSQL) is not None
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
     assert list(tmp_path.iterdir()) == [output]

@@ -1,0 +1,103 @@
+"""Measures how long writes pause when the leader crashes or hands over, for raftsql and Patroni.
+
+Every system gets the same client: it inserts one row after another, and reconnects after an error.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
+
+from benchmarks import plan
+from benchmarks.results import LOOPBACK
+from benchmarks.runner import Runner, Tally, wait_until_idle
+from benchmarks.systems.base import Endpoint, System, Table, wait_for
+from benchmarks.workloads.base import Inconsistent
+
+REPETITIONS = 5
+WRITE_INTERVAL_SECONDS = 0.02
+RECONNECT_INTERVAL_SECONDS = 0.05
+STEADY_WRITES = 25
+"""The number of writes that must succeed before an event, and again after it."""
+SETTLE_SECONDS = 4.0
+"""The maximum wait for an idle machine, on which another system's node may be restarting."""
+
+
+class Writer:
+    """A client that remembers which rows were acknowledged, and when."""
+
+    def __init__(self, system: System, endpoint: Endpoint, table: Table) -> None:
+        self._system, self._endpoint, self._table = system, endpoint, table
+        self._acknowledged: dict[str, float] = {}
+        self._done = threading.Event()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Write in a thread, from some time before a block until writes succeed after it."""
+        thread = threading.Thread(target=self._write, daemon=True)
+        thread.start()
+        try:
+            self._wait_for_writes()
+            yield
+            self._wait_for_writes()
+        finally:
+            self._done.set()
+        thread.join()
+
+    def _write(self) -> None:
+        while not self._done.wait(RECONNECT_INTERVAL_SECONDS):
+            # Each client library has its own exception classes.
+            with suppress(Exception), closing(self._system.connect(self._endpoint)) as client:
+                while not self._done.wait(WRITE_INTERVAL_SECONDS):
+                    client.insert(self._table, [value := uuid.uuid4().hex])
+                    self._acknowledged[value] = time.monotonic()
+
+    def _wait_for_writes(self) -> None:
+        target = len(self._acknowledged) + STEADY_WRITES
+        wait_for(lambda: len(self._acknowledged) >= target, "writes to succeed")
+
+    def longest_pause(self) -> float:
+        return max(later - earlier for earlier, later in pairwise(self._acknowledged.values()))
+
+    def check(self) -> None:
+        """Raise Inconsistent if an acknowledged row is missing."""
+        with closing(self._system.connect(self._endpoint)) as client:
+            rows = client.execute(f"SELECT {self._table.columns[0]} FROM {self._table.name}")
+        if lost := self._acknowledged.keys() - {value for (value,) in rows}:
+            raise Inconsistent(f"{len(lost)} acknowledged writes were lost")
+
+
+def measure(runner: Runner, name: str, shrink: int) -> None:
+    """Measure `plan.CRASH` or `plan.SWITCHOVER`. Nodes rejoin during the other systems' turns."""
+    table = Table(name.replace("-", "_"), fields=1)
+
+    def set_up(system: System) -> None:
+        with closing(system.connect(runner.cluster(system).endpoint())) as client:
+            client.create(table)
+
+    def turn(system: System, tally: Tally) -> None:
+        tally.cell.client, tally.cell.unit = system.client.library, "s"
+        cluster = runner.cluster(system)
+        endpoint = cluster.endpoint()
+        leader = cluster.ports.index(endpoint.ports[0])
+        writer = Writer(system, endpoint, table)
+        wait_until_idle(SETTLE_SECONDS)
+        with writer.running():
+            if name == plan.CRASH:
+                # The pause depends on how long ago the leader renewed its lock.
+                time.sleep(random.uniform(0, cluster.renewal_seconds))
+                cluster.crash(leader)
+            else:
+                cluster.switch_over(leader)
+        writer.check()
+        tally.cell.values.append(round(writer.longest_pause(), 3))
+        if name == plan.CRASH:
+            cluster.start_node(leader)
+
+    turns = max(1, REPETITIONS // shrink)
+    runner.alternate(name, plan.WITH_PATRONI, set_up, turn, networks=[LOOPBACK], turns=turns)
