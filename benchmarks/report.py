@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +19,6 @@ from benchmarks.difficult import events as difficult_events
 from benchmarks.results import (
     CONCURRENT,
     DELAYED,
-    ETCD,
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
@@ -51,12 +50,11 @@ FAILOVERS = {
     "failover-freeze": "Failover, leader frozen",
 }
 TITLES = {scenario.name: scenario.title for scenario in plan.comparisons()} | FAILOVERS
-SUMMARY = [
-    "insert-1", "insert-processes", "insert-tasks", "read-1", "read-processes", "tpc-b", *FAILOVERS,
-]  # fmt: skip
-"""The scenarios in the README. They must include workloads in which raftsql loses."""
-SUMMARY_EVENTS = "leader-hang", "restart", "vacuum", "stop"
-"""The availability events in the README."""
+PATRONI_TITLES = {plan.CRASH: "Crash (s)", plan.SWITCHOVER: "Switchover (s)"}
+DQLITE_TITLES = {
+    scenario.name: f"{scenario.title} ({scenario.workload.unit})"
+    for scenario in plan.dqlite_comparisons()
+}
 PROMISED_SECONDS = 2
 DISKS = {
     OWN_DISKS: (
@@ -103,29 +101,32 @@ def _cells(results: Results, scenario: str) -> list[Cell]:
     return [cell for cell in results.cells if cell.scenario == scenario]
 
 
-def _setup(results: Results, scenarios: Iterable[str]) -> tuple[dict[str, str], str] | None:
-    """Return the conditions of the latest measurement of these scenarios, and a description."""
-    keys = sorted({cell.run for scenario in scenarios for cell in _cells(results, scenario)})
-    if not keys:
-        return None
-    run = results.runs[keys[-1]]
+def _runs(results: Results, scenarios: Container[str]) -> list[str]:
+    """Return the keys of the runs that measured these scenarios, oldest first."""
+    return sorted({cell.run for cell in results.cells if cell.scenario in scenarios})
+
+
+def _repetitions(results: Results, keys: Iterable[str]) -> str:
     lengths = dict.fromkeys(results.runs[key]["Turns"] for key in keys)
-    repetitions = " or ".join(length.replace(" of ", " runs of ") for length in lengths)
-    return run, (
-        "Each system ran three nodes. All nodes and Python clients shared one machine with "
-        f"{run['Cores']} cores. Each rate is the median of {repetitions}."
-    )
+    return " or ".join(length.replace(" of ", " runs of ") for length in lengths)
+
+
+def _servers(results: Results, key: str) -> dict[str, str]:
+    """Return the versions of the servers that a run measured, with their settings."""
+    names = {cell.system.partition(",")[0] for cell in results.cells if cell.run == key}
+    return {name: value for name, value in results.runs[key].items() if name.split()[0] in names}
 
 
 def conditions(results: Results) -> str:
     """Return a paragraph with the conditions under which the systems were compared."""
-    if (setup := _setup(results, TITLES)) is None:
+    if not (keys := _runs(results, TITLES)):
         return NOT_MEASURED
-    run, description = setup
-    date = max(cell.run for cell in results.cells if cell.scenario in TITLES).split()[0]
-    versions = [name for name in run if name.startswith((RAFTSQL, RQLITE, ETCD, POSTGRESQL))]
+    run = results.runs[keys[-1]]
+    versions = [name for name in run if name.startswith(plan.REPLICATED)]
     text = (
-        f"Measured on {date} with {', '.join(versions)}. {description} Every write was stored on "
+        f"Measured on {keys[-1].split()[0]} with {', '.join(versions)}. Each system ran three "
+        f"nodes. All nodes and Python clients shared one machine with {run['Cores']} cores. Each "
+        f"rate is the median of {_repetitions(results, keys)}. Every write was stored on "
         "two nodes before it was acknowledged. The nodes shared one disk, and the data sets fit "
         "in memory."
     )
@@ -139,27 +140,72 @@ def conditions(results: Results) -> str:
     return text
 
 
-def summary(results: Results) -> str:
-    """Return the README's comparison: the SUMMARY scenarios on the delayed network."""
-
-    def result(scenario: str, system: str) -> str:
-        # rqlite is represented by whichever of its clients was faster.
-        clients = [RQLITE, RQLITE_RAW] if system == RQLITE else [system]
-        cells = [cell for each in clients if (cell := results.find(scenario, DELAYED, each))]
-        best = max(cells, key=lambda cell: 0 if cell.error else cell.median, default=None)
-        return _median(best) or "n/a"
-
-    measured = {cell.system for scenario in SUMMARY for cell in _cells(results, scenario)}
-    systems = [system for system in plan.REPLICATED if system in measured]
-    rows = [
-        [f"{TITLES[scenario]} ({ours.unit})", *(result(scenario, system) for system in systems)]
-        for scenario in SUMMARY
-        if (ours := results.find(scenario, DELAYED, RAFTSQL))
+def _rows(
+    results: Results,
+    titles: dict[str, str],
+    network: str,
+    systems: Sequence[str],
+    figure: Callable[[Cell | None], str] = _median,
+) -> list[list[str]]:
+    """Return a row for each measured scenario. One run measures all cells of a row."""
+    return [
+        [title, *map(figure, cells)]
+        for scenario, title in titles.items()
+        if any(cells := [results.find(scenario, network, system) for system in systems])
     ]
-    if not rows or (setup := _setup(results, SUMMARY)) is None:
-        return NOT_MEASURED
-    comparison = table(["Workload", *systems], rows)
-    return f"{comparison}\n\n{setup[1]} The network added 1 ms to each round trip."
+
+
+def summary(results: Results) -> str:
+    """Return the README's comparisons. They must include workloads in which raftsql loses."""
+    parts = []
+    if rows := _rows(results, PATRONI_TITLES, LOOPBACK, plan.WITH_PATRONI):
+        parts += [
+            "Median pause of writes when the leader changes. Patroni manages PostgreSQL, with its "
+            "default or tightest timeouts:",
+            table(["Event", *plan.WITH_PATRONI], rows),
+        ]
+    if rows := _rows(results, DQLITE_TITLES, DELAYED, plan.WITH_DQLITE):
+        cores = results.runs[_runs(results, DQLITE_TITLES)[-1]]["Cores"]
+        parts += [
+            f"Throughput with three nodes and their clients on {cores} cores, and 1 ms added to "
+            "each round trip. dqlite is an old build, with a pure-Python client:",
+            table(["Workload", *plan.WITH_DQLITE], rows),
+        ]
+    return "\n\n".join(filter(None, [*parts, _rqlite_leads(results)])) or NOT_MEASURED
+
+
+def _rqlite_leads(results: Results) -> str:
+    """Return a sentence with the workloads in which either of rqlite's clients beat raftsql."""
+    leads = {}
+    for scenario in plan.comparisons():
+        ours, *theirs = (
+            results.median(scenario.name, DELAYED, system) or 0
+            for system in (RAFTSQL, RQLITE, RQLITE_RAW)
+        )
+        if max(theirs) > ours:
+            figures = f"{number(max(theirs))} against {number(ours)} {scenario.workload.unit}"
+            leads[scenario.name] = f'"{scenario.title}" ({figures})'
+    if not leads:
+        return ""
+    date = _runs(results, leads)[-1].split()[0]
+    workloads = " and ".join(leads.values())
+    return f"In a separate run on {date}, rqlite was faster than raftsql in {workloads}."
+
+
+def patroni(results: Results) -> str:
+    rows = _rows(results, PATRONI_TITLES, LOOPBACK, plan.WITH_PATRONI, _median_and_range)
+    return table(["Event", *plan.WITH_PATRONI], rows)
+
+
+def dqlite(results: Results) -> str:
+    rows = [
+        [title, network, *figures]
+        for network in NETWORKS
+        for title, *figures in _rows(
+            results, DQLITE_TITLES, network, plan.WITH_DQLITE, _median_and_range
+        )
+    ]
+    return table(["Workload", "Network", *plan.WITH_DQLITE], rows, labels=2)
 
 
 def transactions(results: Results) -> str:
@@ -229,13 +275,6 @@ def isolation(results: Results) -> str:
     return table(header, rows)
 
 
-def _pauses(cell: Cell | None) -> str:
-    if cell is None or cell.disruption is None:
-        return "n/a" if cell is None else "**failed**"
-    seen = cell.disruption
-    return f"{seen.read_pause:.1f} / {seen.write_pause:.1f} / {seen.errors}"
-
-
 def _provenance(results: Results, cells: Sequence[Cell]) -> str:
     """Return when, and on which disks, some availability events were measured."""
     sentences = []
@@ -246,18 +285,6 @@ def _provenance(results: Results, cells: Sequence[Cell]) -> str:
         if keys:
             sentences.append(f"Measured with {description} on {dates}, at commit {commits}.")
     return " ".join(sentences)
-
-
-def pauses(results: Results) -> str:
-    """Return the README's comparison of the pauses and the errors, on one shared disk."""
-    found = {
-        event.title: [results.find(event.scenario, LOOPBACK, name) for name in plan.FAILOVER]
-        for event in EVENTS
-        if event.name in SUMMARY_EVENTS
-    }
-    rows = [[title, *map(_pauses, cells)] for title, cells in found.items() if any(cells)]
-    ours = [cells[0] for cells in found.values() if cells[0]]
-    return f"{table(['Event', *plan.FAILOVER], rows)}\n\n{_provenance(results, ours)}".strip()
 
 
 def _our_pauses(
@@ -405,17 +432,25 @@ def details(results: Results) -> str:
 
 
 def runs(results: Results) -> str:
-    """Describe each run. An older run lists only what differs from the newest one."""
-    sections: list[str] = []
-    newest: dict[str, str] = {}
-    for key, run in sorted(results.runs.items(), reverse=True):
-        rows = [(name, value) for name, value in run.items() if newest.get(name) != value]
-        if newest:
-            steps = (cell.scenario for cell in results.cells if cell.run == key)
-            rows.append(("Scenarios", ", ".join(f"`{step}`" for step in dict.fromkeys(steps))))
-        sections.append(table(["Earlier run" if newest else "Run", key], rows, labels=2))
-        newest = newest or run
-    return "\n\n".join(sections) or NOT_MEASURED
+    """Return the conditions, with one row for runs that share them, and the servers' settings."""
+    versions: dict[tuple[str, ...], dict[str, str]] = {}
+    settings = {}
+    for key, run in sorted(results.runs.items()):
+        scenarios = (cell.scenario for cell in results.cells if cell.run == key)
+        groups = dict.fromkeys(
+            RQLITE if name in TITLES else name.partition("-")[0] for name in scenarios
+        )
+        python = run["Interpreter"].partition(",")[0].split()[-1]
+        if "with profile-guided" in run["Interpreter"]:
+            python += ", PGO"
+        row = ", ".join(groups), key.split()[0], run["Machine"].partition(",")[0], python
+        servers = _servers(results, key)
+        versions.setdefault(row, {}).update(servers)
+        settings |= {name.split()[0]: value for name, value in servers.items()}
+    header = ["Results", "Date", "Processor", "Python", "Servers"]
+    rows = ([*row, ", ".join(servers)] for row, servers in versions.items())
+    tables = table(header, rows, len(header)), table(["Server", "Settings"], settings.items(), 2)
+    return "\n\n".join(tables)
 
 
 def charted(results: Results) -> dict[str, str]:
@@ -431,8 +466,8 @@ def charted(results: Results) -> dict[str, str]:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, transactions, large, details, runs)},
-    **{f.__name__: f for f in (databases, isolation, difficult)},
-    **{f.__name__: f for f in (availability, exceptions, pauses, migrations, disruptions)},
+    **{f.__name__: f for f in (databases, isolation, difficult, patroni, dqlite)},
+    **{f.__name__: f for f in (availability, exceptions, migrations, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from benchmarks import report
+from benchmarks import plan, report
 from benchmarks.results import (
     DELAYED,
+    DQLITE,
     ETCD,
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
     OWN_DISKS,
+    POSTGRESQL,
     PUBLISHED,
     RAFTSQL,
     ROOT,
@@ -35,32 +39,44 @@ def test_page_is_up_to_date(page: str) -> None:
     assert (ROOT / page).read_text() == expected, "run `make bench-docs`"
 
 
-def test_own_disks_replace_shared_disk_except_in_the_comparison() -> None:
+def test_own_disks_replace_shared_disk() -> None:
     def vacuum(setup: str, run: str, pause: float) -> Cell:
         seen = Disruption(9, 0.1, pause, 0, 0, 0)
         return Cell("availability-vacuum", setup, RAFTSQL, run, disruption=seen)
 
     cells = [vacuum(LOOPBACK, "old", 0.5), vacuum(OWN_DISKS, "new", 2.5)]
     results = Results({"old": {"Commit": "aaa"}, "new": {"Commit": "bbb"}}, cells)
-    latest, comparison = report.availability(results), report.pauses(results)
+    latest = report.availability(results)
     assert "| own | 0.1 | **2.5** | 0 |" in latest
-    assert "| 0.1 / 0.5 / 0 |" in comparison
     assert ("aaa" in latest, "bbb" in latest) == (False, True)
-    assert ("aaa" in comparison, "bbb" in comparison) == (True, False)
 
 
-def test_summary_shows_one_network_with_failures_and_faster_rqlite_client() -> None:
-    def delayed(system: str, *values: float, error: str = "") -> Cell:
-        return Cell("insert-1", DELAYED, system, "today", values=list(values), error=error)
+def test_summary_compares_each_system_with_raftsql_in_the_same_run() -> None:
+    def delayed(scenario: str, system: str, run: str, *values: float, error: str = "") -> Cell:
+        return Cell(scenario, DELAYED, system, run, values=list(values), error=error)
 
-    cells = [
-        cell("insert-1", RAFTSQL, 5_000),
-        delayed(RAFTSQL, 100, 200, 900),
-        delayed(RQLITE, 150),
-        delayed(RQLITE_RAW, 300),
-        delayed(ETCD, error="timeout"),
+    earlier = [
+        delayed("insert-1", RAFTSQL, "yesterday", 130),
+        delayed("insert-1", RQLITE, "yesterday", 120),
+        delayed("insert-1", RQLITE_RAW, "yesterday", 170),
+        delayed("read-1", RAFTSQL, "yesterday", 480),
+        delayed("read-1", RQLITE, "yesterday", 250),
     ]
-    assert "| 200 | 300 | failed |\n" in report.summary(Results(RUNS, cells))
+    results, name = Results(RUNS, earlier), plan.dqlite_comparisons()[0].name
+    results.replace([cell(name, RAFTSQL, 5_000)])
+    results.replace([
+        delayed(name, RAFTSQL, "today", 100, 200, 900),
+        delayed(name, DQLITE, "today", 300),
+        delayed(name, POSTGRESQL, "today", error="timeout"),
+    ])  # fmt: skip
+    *_, last_row, _, sentence = report.summary(results).splitlines()
+    assert last_row.endswith("| 200 | 300 | failed |")
+    assert re.findall(r"yesterday|today|\d{3}", sentence) == ["yesterday", "170", "130"]
+
+
+def test_published_results_keep_the_comparison_with_rqlite() -> None:
+    """A run on a machine without rqlite would remove the README's sentence about it."""
+    assert RQLITE in report.summary(Results.load(PUBLISHED))
 
 
 def test_transactions_table_shows_checkout_once_both_modes_are_measured() -> None:
