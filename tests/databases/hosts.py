@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -49,11 +50,17 @@ def directories(node: Node) -> list[Path]:
     return sorted(p for p in node.directory.glob("databases/*") if p.suffix != ABANDONED_SUFFIX)
 
 
-def start_with_orders(cluster: Cluster, size: int = 3) -> list[Node]:
-    """Start nodes 1 to `size`. Node 1 leads `main`, and node 2 leads `orders`."""
+def start_with_orders(cluster: Cluster, size: int = 3, *, forked: bool = True) -> list[Node]:
+    """Start nodes 1 to `size`. Node 1 leads `main`, and node 2 leads `orders`.
+
+    Unless it is `forked`, node 2 is an ordinary process, which starts its own children.
+    """
     first = cluster.node(*STABLE_LEADER)
     for number in map(str, range(2, size + 1)):
         cluster.node(*STABLE_LEADER, "--join", first.address, "--node-id", number)
+    if not forked:
+        second = cluster.nodes[1]
+        second.launch(second.command(), os.environ)
     cluster.start()
     create_with_row(cluster.url, "orders")
     return list(cluster.nodes)

@@ -42,11 +42,8 @@ def members(url: str) -> dict[int, bool]:
 
 
 @pytest.mark.smoke
-def test_database_survives_killed_process_and_killed_node(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(nodes, "fork_server", None)  # Let the hosts start their own children.
-    one, two, _ = start_with_orders(cluster)
+def test_database_survives_killed_process_and_killed_node(cluster: Cluster) -> None:
+    one, two, _ = start_with_orders(cluster, forked=False)
     assert query(cluster.url, "SELECT name FROM sqlite_schema WHERE name = 't'") == []
     with closing(raftsql.connect(cluster.url + "orders", autocommit=True)) as orders:
         pid = healthy(two, "orders", leader=2, voters=[1, 2, 3])["pid"]
@@ -56,6 +53,7 @@ def test_database_survives_killed_process_and_killed_node(
         kill(one)
         orders.execute("INSERT INTO t VALUES (2)")
         assert orders.execute("SELECT * FROM t").fetchall() == [("orders",), (1,), (2,)]
+    kill(two)  # An ordinary child exits with its host too.
 
 
 @pytest.mark.slow
