@@ -56,14 +56,6 @@ DQLITE_TITLES = {
     for scenario in plan.dqlite_comparisons()
 }
 PROMISED_SECONDS = 2
-DISKS = {
-    OWN_DISKS: (
-        "own",
-        f"one disk of {disks.BYTES_PER_SECOND // 10**6} MB/s and {disks.IOPS:,} IOPS per node",
-    ),
-    LOOPBACK: ("shared", "one disk that all nodes shared"),
-}
-"""The setups of the availability events with their labels and descriptions, preferred one first."""
 SERIALIZABLE_BASELINES = {CONCURRENT: RAFTSQL, LOGIN_CONCURRENT: LOGIN}
 """For each system with concurrent transactions, the one that differs only in its mode."""
 LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
@@ -277,38 +269,33 @@ def isolation(results: Results) -> str:
 
 def _provenance(results: Results, cells: Sequence[Cell]) -> str:
     """Return when, and on which disks, some availability events were measured."""
-    sentences = []
-    for setup, (_, description) in DISKS.items():
-        keys = sorted({cell.run for cell in cells if cell.network == setup})
-        dates = " and ".join(dict.fromkeys(key.split()[0] for key in keys))
-        commits = " and ".join(dict.fromkeys(results.runs[key]["Commit"] for key in keys))
-        if keys:
-            sentences.append(f"Measured with {description} on {dates}, at commit {commits}.")
-    return " ".join(sentences)
+    keys = sorted({cell.run for cell in cells})
+    dates = " and ".join(dict.fromkeys(key.split()[0] for key in keys))
+    commits = " and ".join(dict.fromkeys(results.runs[key]["Commit"] for key in keys))
+    disk = f"one disk of {disks.BYTES_PER_SECOND // 10**6} MB/s and {disks.IOPS:,} IOPS per node"
+    return f"Measured with {disk} on {dates}, at commit {commits}." if keys else ""
 
 
 def _our_pauses(
-    results: Results, events: Sequence[Event], extra: dict[str, Callable[[Event, Cell | None], str]]
+    results: Results, events: Sequence[Event], extra: dict[str, Callable[[Event, Cell], str]]
 ) -> str:
-    """Return raftsql's pauses in the preferred setup. `extra` has further columns by title."""
+    """Return raftsql's pauses with one disk per node. `extra` has further columns by title."""
 
     def seconds(pause: float) -> str:
         return f"**{pause:.1f}**" if round(pause, 1) > PROMISED_SECONDS else f"{pause:.1f}"
 
     rows, cells = [], []
     for event in events:
-        found = (results.find(event.scenario, setup, RAFTSQL) for setup in DISKS)
-        if (cell := next(filter(None, found), None)) is None:
-            figures = ["not measured", "", "", ""]
-        elif (seen := cell.disruption) is None or cell.error:
-            figures = [DISKS[cell.network][0], "**failed**", "", ""]
+        if (cell := results.find(event.scenario, OWN_DISKS, RAFTSQL)) is None:
+            continue
+        if (seen := cell.disruption) is None or cell.error:
+            figures = ["**failed**", "", ""]
         else:
-            figures = [DISKS[cell.network][0], *map(seconds, (seen.read_pause, seen.write_pause))]
-            figures.append(str(seen.errors))
-        cells += filter(None, [cell])
+            figures = [seconds(seen.read_pause), seconds(seen.write_pause), str(seen.errors)]
+        cells.append(cell)
         rows.append([event.title, *(column(event, cell) for column in extra.values()), *figures])
-    header = ["Event", *extra, "Disks", "Reads (s)", "Writes (s)", "Errors"]
-    return f"{table(header, rows, labels=2 + len(extra))}\n\n{_provenance(results, cells)}".strip()
+    header = ["Event", *extra, "Reads (s)", "Writes (s)", "Errors"]
+    return f"{table(header, rows, labels=1 + len(extra))}\n\n{_provenance(results, cells)}".strip()
 
 
 def availability(results: Results) -> str:
@@ -323,24 +310,23 @@ def exceptions(results: Results) -> str:
 
 
 def migrations(results: Results) -> str:
-    def baseline(_: Event, cell: Cell | None) -> str:
-        return number(cell and cell.baseline_seconds)
-
-    return _our_pauses(results, MIGRATION_EVENTS, {"Plain SQLite (s)": baseline})
+    baseline = {"Plain SQLite (s)": lambda _, cell: number(cell.baseline_seconds)}
+    return _our_pauses(results, MIGRATION_EVENTS, baseline)
 
 
-def disruptions(results: Results, events: Sequence[Event] = EVENTS) -> str:
-    """Return everything that was measured during the events, for each system."""
+def disruptions(results: Results) -> str:
+    """Return everything that was measured in the events that compare systems on a shared disk."""
     header = ["Event", "System", "Duration (s)", "Reads paused (s)", "Writes paused (s)"]
     header += ["Writes slow until (s)", "Errors", "Lost transactions", "Elections"]
     rows = []
-    for event in events:
-        for cell in _cells(results, event.scenario):
-            system = cell.system + (f", {OWN_DISKS}" if cell.network == OWN_DISKS else "")
+    for event in EVENTS:
+        for system in event.systems:
+            if (cell := results.find(event.scenario, LOOPBACK, system)) is None:
+                continue
             if (seen := cell.disruption) is None or cell.error:
                 rows.append([event.title, system, "**failed**", *[""] * (len(header) - 3)])
                 continue
-            lost = seen.lost_transactions if cell.system == RAFTSQL else None
+            lost = seen.lost_transactions if system == RAFTSQL else None
             times = seen.seconds, seen.read_pause, seen.write_pause, seen.slow_until
             figures = map(number, (*times, seen.errors, lost, cell.elections))
             rows.append([event.title, system, *figures])

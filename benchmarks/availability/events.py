@@ -225,8 +225,7 @@ _slow = partial(_delay_disks, calls=SYNCS, seconds=1, turns=5)
 _OwnDisksEvent = partial(Event, systems=())
 
 MIGRATION_EVENTS = [
-    Event(f"django-{each.name}", f"Django: {each.title}", each.run, (RAFTSQL,))
-    for each in MIGRATIONS
+    _OwnDisksEvent(f"django-{each.name}", each.title.capitalize(), each.run) for each in MIGRATIONS
 ]
 
 EVENTS = [

@@ -39,7 +39,7 @@ def test_page_is_up_to_date(page: str) -> None:
     assert (ROOT / page).read_text() == expected, "run `make bench-docs`"
 
 
-def test_own_disks_replace_shared_disk() -> None:
+def test_availability_table_has_only_results_with_own_disks() -> None:
     def vacuum(setup: str, run: str, pause: float) -> Cell:
         seen = Disruption(9, 0.1, pause, 0, 0, 0)
         return Cell("availability-vacuum", setup, RAFTSQL, run, disruption=seen)
@@ -47,7 +47,7 @@ def test_own_disks_replace_shared_disk() -> None:
     cells = [vacuum(LOOPBACK, "old", 0.5), vacuum(OWN_DISKS, "new", 2.5)]
     results = Results({"old": {"Commit": "aaa"}, "new": {"Commit": "bbb"}}, cells)
     latest = report.availability(results)
-    assert "| own | 0.1 | **2.5** | 0 |" in latest
+    assert "| 0.1 | **2.5** | 0 |" in latest
     assert ("aaa" in latest, "bbb" in latest) == (False, True)
 
 
