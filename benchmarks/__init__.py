@@ -5,8 +5,8 @@
 - `systems` starts each database, and adapts its Python client to the workloads.
 - `runner` measures the systems in alternating turns, using the client processes in `workers`.
 - `network` delays packets.
-- `operations` times failover, backup, restore and joining a node.
-- `failover` compares crashes and switchovers with those of PostgreSQL with Patroni.
+- `operations` times backup, restore and joining a node.
+- `failover` times a change of leader, against rqlite, etcd and Patroni.
 - `difficult` measures what slow and dead clients cost the others.
 - `results` stores the measurements, which `report` and `charts` turn into documentation.
 """

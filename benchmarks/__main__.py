@@ -68,9 +68,9 @@ def steps(shrink: int, prefixes: tuple[str, ...] = ("",)) -> dict[str, Callable[
 
     return {
         # Failover comes first, because a node restarts fastest while its database is empty.
-        **{name: partial(operations.measure_failover, name=name) for name in operations.FAILURES},
+        **{name: partial(failover.measure, name=name) for name in failover.FAILURES},
         **{
-            name: partial(failover.measure, name=name, shrink=shrink)
+            name: partial(failover.measure_with_patroni, name=name, shrink=shrink)
             for name in (plan.CRASH, plan.SWITCHOVER)
         },
         **{each.name: partial(Runner.measure, scenario=each) for each in comparisons},

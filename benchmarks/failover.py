@@ -1,16 +1,16 @@
-"""Measures how long writes pause when the leader crashes or hands over, for raftsql and Patroni.
-
-Every system gets the same client: it inserts one row after another, and reconnects after an error.
-"""
+"""Measures how long writes pause when the leader fails or hands over."""
 
 from __future__ import annotations
 
+import os
 import random
+import signal
 import threading
 import time
 import uuid
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 
 from benchmarks import plan
@@ -19,6 +19,9 @@ from benchmarks.runner import Runner, Tally, wait_until_idle
 from benchmarks.systems.base import Endpoint, System, Table, wait_for
 from benchmarks.workloads.base import Inconsistent
 
+FAILURES = {"failover-kill": signal.SIGKILL, "failover-freeze": signal.SIGSTOP}
+ATTEMPT_TIMEOUT_SECONDS = 0.1
+"""The timeout for each write after a failure. raftsql's driver ignores it, and retries itself."""
 REPETITIONS = 5
 WRITE_INTERVAL_SECONDS = 0.02
 RECONNECT_INTERVAL_SECONDS = 0.05
@@ -28,8 +31,51 @@ SETTLE_SECONDS = 4.0
 """The maximum wait for an idle machine, on which another system's node may be restarting."""
 
 
+def _create(runner: Runner, table: Table, system: System) -> None:
+    with closing(system.connect(runner.cluster(system).endpoint())) as client:
+        client.create(table)
+
+
+def measure(runner: Runner, name: str) -> None:
+    """Measure the time from the leader's failure to the next acknowledged write.
+
+    A killed process closes its connections, so its peers notice immediately. A frozen process
+    resembles a machine that has lost power: its peers must wait for a timeout.
+    """
+    table = Table(name.replace("-", "_"), fields=1)
+
+    def turn(system: System, tally: Tally) -> None:
+        tally.cell.client, tally.cell.unit = system.client.library, "s"
+        cluster = runner.cluster(system)
+        endpoint = cluster.endpoint()
+        leader, *followers = endpoint.ports
+        node = cluster.ports.index(leader)
+        process = cluster.processes[node]
+        survivors = Endpoint((*followers, leader), endpoint.directory, ATTEMPT_TIMEOUT_SECONDS)
+        with closing(system.connect(survivors)) as client:
+
+            def write() -> bool:
+                client.insert(table, ["x"])
+                return True
+
+            wait_for(write, "a write before the failure")
+            started = time.monotonic()
+            process.send_signal(FAILURES[name])
+            try:
+                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
+                wait_for(write, "a write after the failure")
+                tally.cell.values.append(round(time.monotonic() - started, 3))
+            finally:
+                process.send_signal(signal.SIGCONT)
+                if process.poll() is not None:
+                    cluster.start_node(node)
+        cluster.endpoint()
+
+    runner.alternate(name, plan.FAILOVER, partial(_create, runner, table), turn)
+
+
 class Writer:
-    """A client that remembers which rows were acknowledged, and when."""
+    """Inserts one row after another, reconnects after errors, and records the acknowledgments."""
 
     def __init__(self, system: System, endpoint: Endpoint, table: Table) -> None:
         self._system, self._endpoint, self._table = system, endpoint, table
@@ -72,13 +118,9 @@ class Writer:
             raise Inconsistent(f"{len(lost)} acknowledged writes were lost")
 
 
-def measure(runner: Runner, name: str, shrink: int) -> None:
+def measure_with_patroni(runner: Runner, name: str, shrink: int) -> None:
     """Measure `plan.CRASH` or `plan.SWITCHOVER`. Nodes rejoin during the other systems' turns."""
     table = Table(name.replace("-", "_"), fields=1)
-
-    def set_up(system: System) -> None:
-        with closing(system.connect(runner.cluster(system).endpoint())) as client:
-            client.create(table)
 
     def turn(system: System, tally: Tally) -> None:
         tally.cell.client, tally.cell.unit = system.client.library, "s"
@@ -99,5 +141,5 @@ def measure(runner: Runner, name: str, shrink: int) -> None:
         if name == plan.CRASH:
             cluster.start_node(leader)
 
-    turns = max(1, REPETITIONS // shrink)
+    set_up, turns = partial(_create, runner, table), max(1, REPETITIONS // shrink)
     runner.alternate(name, plan.WITH_PATRONI, set_up, turn, networks=[LOOPBACK], turns=turns)

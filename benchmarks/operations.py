@@ -1,9 +1,8 @@
-"""Measurements of single events: a failover, and the operations on a large database."""
+"""Measurements of the operations on a large database."""
 
 from __future__ import annotations
 
 import os
-import signal
 import sqlite3
 import threading
 import time
@@ -15,59 +14,14 @@ from random import Random
 
 from benchmarks import plan
 from benchmarks.results import LOOPBACK, RAFTSQL, Cell
-from benchmarks.runner import Runner, Tally, recording_failure
+from benchmarks.runner import Runner, recording_failure
 from benchmarks.systems import raftsql
-from benchmarks.systems.base import Client, Endpoint, System, Table, free_port, output_of, wait_for
+from benchmarks.systems.base import Client, free_port, output_of, wait_for
 from benchmarks.workloads.records import Insert
 
-FAILURES = {"failover-kill": signal.SIGKILL, "failover-freeze": signal.SIGSTOP}
-ATTEMPT_TIMEOUT_SECONDS = 0.1
-"""The timeout for each write after a failure. raftsql's driver ignores it, and retries itself."""
 TRANSFER_TIMEOUT_SECONDS = 900.0
 IDLE_TIME_FACTOR = 15
 """The duration of the writes without any operation, as a multiple of the length of a turn."""
-
-
-def measure_failover(runner: Runner, name: str) -> None:
-    """Measure the time from the leader's failure to the next acknowledged write.
-
-    A killed process closes its connections, so its peers notice immediately. A frozen process
-    resembles a machine that has lost power: its peers must wait for a timeout.
-    """
-    table = Table(name.replace("-", "_"), fields=1)
-
-    def set_up(system: System) -> None:
-        with closing(system.connect(runner.cluster(system).endpoint())) as client:
-            client.create(table)
-
-    def turn(system: System, tally: Tally) -> None:
-        tally.cell.client, tally.cell.unit = system.client.library, "s"
-        cluster = runner.cluster(system)
-        endpoint = cluster.endpoint()
-        leader, *followers = endpoint.ports
-        node = cluster.ports.index(leader)
-        process = cluster.processes[node]
-        survivors = Endpoint((*followers, leader), endpoint.directory, ATTEMPT_TIMEOUT_SECONDS)
-        with closing(system.connect(survivors)) as client:
-
-            def write() -> bool:
-                client.insert(table, ["x"])
-                return True
-
-            wait_for(write, "a write before the failure")
-            started = time.monotonic()
-            process.send_signal(FAILURES[name])
-            try:
-                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
-                wait_for(write, "a write after the failure")
-                tally.cell.values.append(round(time.monotonic() - started, 3))
-            finally:
-                process.send_signal(signal.SIGCONT)
-                if process.poll() is not None:
-                    cluster.start_node(node)
-        cluster.endpoint()
-
-    runner.alternate(name, plan.FAILOVER, set_up, turn)
 
 
 def create_database(path: Path, records: int) -> None:

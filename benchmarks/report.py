@@ -122,8 +122,6 @@ def conditions(results: Results) -> str:
         "two nodes before it was acknowledged. The nodes shared one disk, and the data sets fit "
         "in memory."
     )
-    if interpreter := run.get("Interpreter"):
-        text += f" The interpreter was {interpreter}."
     if round_trip := run.get(f"Idle round trip, {DELAYED}"):
         text += (
             ' The "1 ms" network delays client and peer links. In the latest measurement, its idle'

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from benchmarks import results
 from benchmarks.systems import base, etcd, postgresql
-from benchmarks.systems.base import HOST, Endpoint, System
+from benchmarks.systems.base import HOST, System
 
 DEFAULT_TIMEOUTS = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
 TIGHTEST_TIMEOUTS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
@@ -119,14 +119,7 @@ class TightCluster(Cluster):
     timeouts = TIGHTEST_TIMEOUTS
 
 
-class Client(postgresql.Client):
-    """A client that connects to whichever node accepts writes, and fails if none does."""
-
-    def conninfo(self, endpoint: Endpoint) -> str:
-        return f"{postgresql.conninfo(*endpoint.ports)} target_session_attrs=read-write"
-
-
 SYSTEMS = [
-    System(results.PATRONI, Cluster, Client),
-    System(results.PATRONI_TIGHT, TightCluster, Client),
+    System(results.PATRONI, Cluster, postgresql.Client),
+    System(results.PATRONI_TIGHT, TightCluster, postgresql.Client),
 ]

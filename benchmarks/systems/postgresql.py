@@ -90,11 +90,10 @@ class Client(base.Client):
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._port = endpoint.ports[0]
-        self._connection = psycopg.connect(self.conninfo(endpoint), autocommit=True)
+        self._connection = psycopg.connect(
+            conninfo(*endpoint.ports), target_session_attrs="read-write", autocommit=True
+        )
         self._cursor = self._connection.cursor()
-
-    def conninfo(self, endpoint: Endpoint) -> str:
-        return conninfo(endpoint.ports[0])
 
     def close(self) -> None:
         self._connection.close()
