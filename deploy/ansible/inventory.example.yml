@@ -1,0 +1,17 @@
+# An inventory for raftsql.yml. See docs/operations/deployment.md.
+raftsql:
+  # Clients and other nodes connect to these names. If SSH needs another one, set ansible_host.
+  hosts:
+    10.0.0.1:
+    10.0.0.2:
+    10.0.0.3:
+  vars:
+    ansible_user: root # Or a user who may run sudo.
+    ansible_python_interpreter: /usr/bin/python3 # The nodes run on this Python too.
+    ansible_pipelining: true
+
+    # The workstation's directory for the keys and passwords. Each cluster needs its own.
+    raftsql_dir: ~/raftsql-cluster
+
+    # Any settings from docs/reference/configuration.md, such as `log_format: json`.
+    raftsql_settings: {}

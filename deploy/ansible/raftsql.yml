@@ -1,0 +1,286 @@
+# Installs or updates a raftsql cluster. See docs/operations/deployment.md.
+#
+#     ansible-playbook -i inventory.yml deploy/ansible/raftsql.yml
+#
+# The first play leaves the files of running nodes alone. Only restart.yml changes them, so a
+# mistake reaches one running node at most.
+
+- name: Prepare
+  hosts: raftsql
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  vars_files: [vars.yml]
+  tasks:
+    - name: Check the command line
+      ansible.builtin.assert:
+        that: [ansible_play_hosts_all | length == groups.raftsql | length, not ansible_check_mode]
+        fail_msg: This playbook doesn't support --limit or --check.
+        quiet: true
+      run_once: true
+
+    # Ansible's modules may not run on an unsupported Python.
+    - name: Check Python
+      ansible.builtin.raw: >-
+        {{ python | quote }} -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' ||
+        { echo 'raftsql needs Python 3.11 or later with venv (python3-venv on Debian).
+        Install it, and set ansible_python_interpreter.'; exit 1; }
+      changed_when: false
+
+    - name: Read the checksums of the installed files
+      ansible.builtin.shell: |
+        for path in /etc/raftsql/* /etc/systemd/system/raftsql.service; do
+          if [ -f "$path" ]; then sha256sum "$path" || exit; fi
+        done
+      register: installed
+      changed_when: false
+      no_log: true
+
+    - name: Check whether the node is a running member
+      ansible.builtin.shell: |
+        if systemctl is-active --quiet raftsql && [ -e {{ (settings.data_dir ~ '/database.db') | quote }} ]
+        then echo running; fi
+      register: service
+      changed_when: false
+
+    - name: Check that the workstation has the keys of the existing cluster
+      ansible.builtin.assert:
+        that:
+          - (local ~ '/' ~ item) is file
+          - item in ['admin-password', 'environment'] or files[remote] | hash('sha256') == checksums[remote]
+        fail_msg: >-
+          {{ local }}/{{ item }} is missing, or differs from {{ remote }} on {{ inventory_hostname }}.
+          Nothing was changed. Restore it from your backup, or copy it from that server.
+        quiet: true
+      vars:
+        remote: /etc/raftsql/{{ item | basename }}
+      loop: [secret, certs/ca.crt, archive-key, admin-password, environment]
+      when: remote in checksums
+
+    - name: Prepare the workstation
+      delegate_to: localhost
+      become: false
+      run_once: true
+      block:
+        - name: Create the cluster's directory, which Git ignores
+          ansible.builtin.shell: |
+            set -e
+            umask 077
+            mkdir -p {{ local | quote }}
+            cd {{ local | quote }}
+            chmod 700 .
+            echo '*' >> .gitignore
+            touch environment
+            {{ ansible_playbook_python | quote }} -m venv venv
+            venv/bin/pip install --quiet -c {{ clone | quote }}/constraints.txt hatchling
+          args:
+            creates: "{{ local }}/venv/bin/hatchling"
+
+        # The build is reproducible, so the wheel's checksum changes only with the sources.
+        - name: Build a wheel from the clone
+          ansible.builtin.command:
+            argv: ["{{ local }}/venv/bin/python", -m, hatchling, build, --clean, -t, wheel, -d, "{{ local }}/wheel"]
+            chdir: "{{ clone }}"
+          changed_when: false
+
+        - name: Read the wheel's checksum
+          ansible.builtin.find: {paths: ["{{ local }}/wheel"], patterns: "*.whl", get_checksum: true}
+          register: wheel
+
+        - name: Install the raftsql command
+          ansible.builtin.shell: |
+            set -e
+            rm -f venv/build-*
+            venv/bin/pip uninstall --quiet --yes raftsql
+            venv/bin/pip install --quiet -c {{ clone | quote }}/constraints.txt "$(ls wheel/*.whl)[all,objectstore]"
+            touch venv/build-{{ build }}
+          args:
+            chdir: "{{ local }}"
+            creates: "{{ local }}/venv/build-{{ build }}"
+
+        - name: Generate the keys and passwords
+          ansible.builtin.shell: |
+            umask 077
+            venv/bin/python -c 'import secrets; print(secrets.token_hex(32))' > new && mv new {{ item }}
+          args:
+            chdir: "{{ local }}"
+          loop: [secret, archive-key, admin-password]
+          when: (local ~ '/' ~ item) is not file
+
+        - name: Create the certificate authority
+          ansible.builtin.command: {cmd: venv/bin/raftsql cert create-ca, chdir: "{{ local }}"}
+          when: (local ~ '/certs/ca.crt') is not file
+
+        - name: Create the nodes' certificates
+          ansible.builtin.command:
+            {cmd: "venv/bin/raftsql cert create-node {{ item }}", chdir: "{{ local }}"}
+          loop: "{{ groups.raftsql }}"
+          when: (local ~ '/certs/' ~ item) is not directory
+
+        - name: Write the administrator's shell environment
+          ansible.builtin.copy:
+            content: |
+              export PATH={{ local | quote }}/venv/bin:"$PATH"
+              export RAFTSQL_URL='raftsql://root:{{ password }}@{{ nodes }}/?{{ tls }}'
+            dest: "{{ local }}/admin.env"
+            mode: "600"
+          vars:
+            password: "{{ lookup('file', local ~ '/admin-password') | urlencode | replace('/', '%2F') }}"
+          no_log: true
+
+    - name: Find the files that differ
+      ansible.builtin.set_fact:
+        changed_files: >-
+          {{ files | zip(files.values() | map('hash', 'sha256')) | reject('in', checksums.items())
+             | map('first') | list }}
+
+    - name: Decide whether the node needs a restart
+      ansible.builtin.set_fact:
+        outdated: "{{ changed_files | length > 0 or pending in checksums or not running }}"
+
+    - name: Install the release beside the running one
+      when: outdated
+      block:
+        - name: Create the service user
+          ansible.builtin.shell: |
+            set -e
+            getent passwd raftsql || useradd --system --user-group --home-dir /var/lib/raftsql \
+              --shell /usr/sbin/nologin raftsql
+            install -d -m 755 /etc/raftsql
+            ln -sf /opt/raftsql/bin/raftsql /usr/local/bin/raftsql
+          args:
+            creates: /usr/local/bin/raftsql
+
+        - name: Copy the wheel and the pinned versions
+          ansible.builtin.copy:
+            {src: "{{ item }}", dest: "{{ release }}/", mode: "644", directory_mode: "755"}
+          loop: ["{{ wheel.files[0].path }}", "{{ clone }}/constraints.txt"]
+          when: "'/etc/raftsql/node.toml' in changed_files"
+
+        - name: Install the packages
+          ansible.builtin.shell: |
+            set -e
+            umask 022
+            {{ python | quote }} -m venv .
+            bin/pip install --quiet -c constraints.txt "$(ls *.whl)[all,objectstore]"
+            touch installed
+          args:
+            chdir: "{{ release }}"
+            creates: "{{ release }}/installed"
+
+    - name: Read the node's state
+      ansible.builtin.uri:
+        {url: "http://{{ settings.monitoring_http }}/metrics", use_proxy: false, return_content: true}
+      register: metrics
+      failed_when: false
+      no_log: true # The response is long.
+
+    - name: Rank unready nodes first, and the leader last
+      ansible.builtin.set_fact:
+        rank: >-
+          {{ metrics.content | default('')
+             | regex_findall('raftsql_(ready|raft_is_leader){database="main"} 1') | length }}
+
+    - name: Order the nodes by rank
+      ansible.builtin.add_host: {name: "{{ item }}", groups: raftsql_in_order}
+      loop: >-
+        {{ groups.raftsql | map('extract', hostvars) | sort(attribute='rank')
+           | map(attribute='inventory_hostname') | list }}
+      changed_when: false
+
+# These nodes serve nobody, and those of a new cluster can only become ready together.
+- name: Start the new and the stopped nodes
+  hosts: raftsql
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  vars_files: [vars.yml]
+  tasks:
+    - name: Start the node
+      ansible.builtin.import_tasks: restart.yml
+      when: not running
+
+- name: Update the running nodes, one at a time
+  hosts: raftsql_in_order
+  serial: 1
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  vars_files: [vars.yml]
+  tasks:
+    - name: Check that the cluster can spare the node
+      when: running and outdated
+      block:
+        # A node that stays unready for longer than an election may need this update to recover.
+        - name: Check whether the node is healthy
+          ansible.builtin.uri: {url: "http://{{ settings.monitoring_http }}/readyz", use_proxy: false}
+          register: health
+          until: health.status == 200
+          retries: 10
+          delay: 1
+          ignore_errors: true
+
+        - name: Wait until every member is working
+          ansible.builtin.shell: {cmd: . ./admin.env && raftsql members --json, chdir: "{{ local }}"}
+          delegate_to: localhost
+          become: false
+          when: health.status == 200
+          register: roster
+          vars:
+            members: "{{ roster.stdout | from_json }}"
+          until:
+            - roster.rc == 0
+            - members | selectattr('leader') | list != []
+            - members | rejectattr('leader') | rejectattr('replication_state', '==', 'replicating') | list == []
+            - members | selectattr('stuck') | list == []
+            - members | selectattr('missing_databases') | list == []
+            - members | selectattr('last_contact_ms', '>', 1000) | list == []
+          retries: 15
+          delay: 2
+          changed_when: false
+      rescue:
+        - name: Refuse to restart the node
+          ansible.builtin.fail:
+            msg: >-
+              {{ inventory_hostname }} was not restarted, because
+              {{ roster.stderr if roster.rc else 'another node is down. Run `raftsql status`.' }}
+
+    - name: Update the node
+      ansible.builtin.import_tasks: restart.yml
+      when: running
+
+- name: Finish
+  hosts: raftsql[0]
+  gather_facts: false
+  vars_files: [vars.yml]
+  tasks:
+    - name: Create the application's user
+      ansible.builtin.shell: |
+        set -e
+        umask 077
+        . ./admin.env
+        users=$(raftsql user list --json)
+        case $users in *'"user": "app"'*) exit; esac
+        [ -s app-password ] || python -c 'import secrets; print(secrets.token_hex(32))' > app-password
+        raftsql user add app --role write < app-password
+        echo created
+      args:
+        chdir: "{{ local }}"
+      delegate_to: localhost
+      become: false
+      register: user
+      changed_when: "'created' in user.stdout"
+
+    - name: Show how to connect
+      ansible.builtin.debug:
+        msg:
+          - "The cluster is ready. Back up {{ local }}."
+          - "Shell: . {{ (local ~ '/admin.env') | quote }} && raftsql"
+          - "Applications need a copy of certs/ca.crt, and the password in {{ local }}/app-password."
+          - "Driver: raftsql.connect('raftsql://app@{{ nodes }}/?{{ tls }}', password=password)"
+          - >-
+            SQLAlchemy: create_engine('raftsql://app@/?host={{ addresses | join('&host=') }}&{{ tls }}',
+            connect_args={'password': password})
+          - >-
+            Django: DATABASES = {'default': {'ENGINE': 'raftsql.django',
+            'NAME': 'raftsql://{{ nodes }}/?{{ tls }}', 'USER': 'app', 'PASSWORD': password}}

@@ -1,0 +1,58 @@
+# Values that raftsql.yml derives from the inventory.
+
+clone: "{{ playbook_dir | dirname | dirname }}"
+local: "{{ raftsql_dir | expanduser | realpath }}"
+python: "{{ ansible_python_interpreter | default('python3') }}"
+
+host: "{{ inventory_hostname | regex_replace('^(.*:.*)$', '[\\1]') }}"
+addresses: >-
+  {{ groups.raftsql | map('regex_replace', '^(.*:.*)$', '[\1]')
+     | map('regex_replace', '$', ':4001') | list }}
+nodes: "{{ addresses | join(',') }}"
+tls: "sslrootcert={{ local | urlencode }}/certs/ca.crt"
+
+# Each release has its own virtual environment, so a running node's packages never change.
+build: "{{ (wheel.files[0].checksum ~ lookup('file', clone ~ '/constraints.txt')) | hash('sha256') }}"
+release: "/opt/raftsql-{{ ((build ~ python) | hash('sha256'))[:12] }}"
+
+default_settings:
+  data_dir: /var/lib/raftsql/data
+  listen: "{{ host }}:4001"
+  advertise: "{{ host }}:4001"
+  monitoring_http: "{{ host }}:4080"
+  # An empty node bootstraps only if all nodes in `join` are empty too. Otherwise it joins them.
+  join: "{{ addresses }}"
+  bootstrap_expect: "{{ addresses | length }}"
+  secret_file: /etc/raftsql/secret
+  admin_password_file: /etc/raftsql/admin-password
+  archive_key_file: /etc/raftsql/archive-key
+  tls_cert: /etc/raftsql/node.crt
+  tls_key: /etc/raftsql/node.key
+  tls_ca: /etc/raftsql/ca.crt
+settings: "{{ default_settings | combine(raftsql_settings | default({})) }}"
+
+# The first line names the release, so an upgrade is one more way in which a file can differ.
+node_toml: |
+  # Written by Ansible for {{ release }}. To change a setting, edit the inventory.
+  {% for name, value in settings | dictsort %}
+  {{ name }} = {{ value | to_json(ensure_ascii=false) }}
+  {% endfor %}
+
+# The contents of each file on a server. Tasks that use them need no_log.
+files:
+  /etc/raftsql/node.toml: "{{ node_toml }}"
+  /etc/raftsql/ca.crt: "{{ lookup('file', local ~ '/certs/ca.crt', rstrip=false) }}"
+  /etc/raftsql/node.crt: "{{ lookup('file', certs ~ '/node.crt', rstrip=false) }}"
+  /etc/raftsql/node.key: "{{ lookup('file', certs ~ '/node.key', rstrip=false) }}"
+  /etc/raftsql/secret: "{{ lookup('file', local ~ '/secret', rstrip=false) }}"
+  /etc/raftsql/admin-password: "{{ lookup('file', local ~ '/admin-password', rstrip=false) }}"
+  /etc/raftsql/archive-key: "{{ lookup('file', local ~ '/archive-key', rstrip=false) }}"
+  /etc/raftsql/environment: "{{ lookup('file', local ~ '/environment', rstrip=false) }}"
+  /etc/systemd/system/raftsql.service: >-
+    {{ lookup('file', clone ~ '/deploy/systemd/raftsql.service', rstrip=false) }}
+certs: "{{ local }}/certs/{{ inventory_hostname }}"
+
+# What the server had when the run began.
+checksums: "{{ dict(installed.stdout_lines | map('split') | map('reverse') | map('list')) }}"
+running: "{{ service.stdout == 'running' }}"
+pending: /etc/raftsql/restart-pending
