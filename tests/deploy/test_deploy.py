@@ -76,7 +76,7 @@ def test_all_expected_files_exist() -> None:
     assert {path.name for path in files() if DEPLOY / "helm" not in path.parents} == {
         "Dockerfile", "Dockerfile.dockerignore", "docker-compose.yml", "docker-compose.admin.yml",
         "raftsql.service", "node.toml", "alerts.yml", "prometheus.yml", "raftsql.json",
-        "smoke-test.sh",
+        "smoke-test.sh", "raftsql.yml", "restart.yml", "vars.yml", "inventory.example.yml",
     }  # fmt: skip
 
 
@@ -165,10 +165,20 @@ def test_guide_installs_every_file_that_the_service_uses() -> None:
     unit = (DEPLOY / "systemd" / "raftsql.service").read_text()
     template = (DEPLOY / "systemd" / "node.toml").read_text()
     used = set(re.findall(r"/etc/raftsql/([\w.-]*\w)", guide + unit + template))
+    used.remove("environment")  # Optional.
     commands = re.findall(r"install -m \d+ (?:-[og] \w+ )*(.+) /etc/raftsql$", guide, re.MULTILINE)
     assert set(" ".join(commands).split()) == used
     (environment,) = re.findall(r"^ExecStart=(\S+)/bin/raftsql ", unit, re.MULTILINE)
     assert f"python3 -m venv {environment}\n" in guide
+
+
+def test_playbook_uses_known_settings_and_installs_their_files() -> None:
+    variables = yaml.safe_load((DEPLOY / "ansible" / "vars.yml").read_text())
+    settings = variables["default_settings"]
+    assert set(settings) <= {setting.name for setting in SETTINGS}
+    unit = (DEPLOY / "systemd" / "raftsql.service").read_text()
+    used = set(re.findall(r"/etc/raftsql/[\w.-]+", f"{unit} {settings}"))
+    assert set(variables["files"]) == used | {"/etc/systemd/system/raftsql.service"}
 
 
 # Prometheus and Grafana.
