@@ -20,8 +20,8 @@ DEPENDENCY_GROUPS := bench dev release
 # Without cached bytecode, a node takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run check format lint check-playbook typecheck typecheck-linux typecheck-macos \
-	typecheck-windows test test-full test-slow test-nightly test-long \
+.PHONY: help run check format lint typecheck typecheck-linux typecheck-macos typecheck-windows \
+	test test-full test-slow test-nightly test-long \
 	test-random test-sqlalchemy test-sqlalchemy-sync test-sqlalchemy-async test-django \
 	simulate simulate-replicas mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent \
 	fuzz-cluster exactly-once faults faults-databases faults-mutants soak bench bench-docs \
@@ -68,7 +68,7 @@ format: $(STAMP) ## Format the code and sort the imports
 	$(BIN)/ruff check --select I --fix .
 	$(BIN)/ruff format .
 
-lint: $(STAMP) ## Check formatting, lint rules, imports and the generated gRPC code
+lint: $(STAMP) ## Check formatting, lint rules, imports, the generated gRPC code and the playbook's syntax
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
@@ -76,11 +76,8 @@ lint: $(STAMP) ## Check formatting, lint rules, imports and the generated gRPC c
 	$(BIN)/deptry raftsql driver shell proto
 	$(BIN)/deptry benchmarks examples tests tools --non-dev-dependency-groups dev,bench,docs,ecosystem
 	$(BIN)/python tools/genproto.py --check
-
-# The playbook creates one of its groups while it runs.
-check-playbook: export ANSIBLE_HOST_PATTERN_MISMATCH := ignore
-check-playbook: $(STAMP) ## Check the syntax of the Ansible playbook
-	$(BIN)/ansible-playbook --syntax-check -i deploy/ansible/inventory.example.yml deploy/ansible/raftsql.yml
+	ANSIBLE_HOST_PATTERN_MISMATCH=ignore $(BIN)/ansible-playbook --syntax-check \
+		-i deploy/ansible/inventory.example.yml deploy/ansible/raftsql.yml
 
 # The runs for macOS and Windows look only for missing parts of the standard library. Skipping the
 # installed packages makes them much faster, but the checks that need those types must be off.

@@ -20,7 +20,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
-      - run: make lint typecheck docs check-playbook PYTHON=3.11
+      - run: make lint typecheck docs PYTHON=3.11
 
   test:
     name: Python ${{ matrix.python }}

@@ -13,5 +13,5 @@ raftsql:
     # The workstation's directory for the keys and passwords. Each cluster needs its own.
     raftsql_dir: ~/raftsql-cluster
 
-    # Any settings from docs/reference/configuration.md, such as `log_format: json`.
+    # Settings from docs/reference/configuration.md, such as `log_format: json`, other than those in vars.yml.
     raftsql_settings: {}

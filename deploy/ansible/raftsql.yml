@@ -19,12 +19,23 @@
         quiet: true
       run_once: true
 
+    # Otherwise a running node could look stopped or unhealthy, and be restarted without any check.
+    - name: Check the settings
+      ansible.builtin.assert:
+        that: reserved == []
+        fail_msg: "Remove {{ reserved | join(', ') }} from raftsql_settings. The playbook sets that itself."
+        quiet: true
+      vars:
+        reserved: "{{ raftsql_settings | default({}) | list | intersect(default_settings | list) }}"
+
     # Ansible's modules may not run on an unsupported Python.
     - name: Check Python
       ansible.builtin.raw: >-
-        {{ python | quote }} -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' ||
+        {{ python | quote }} -c 'import ensurepip, sys; print(sys.implementation.cache_tag);
+        sys.exit(sys.version_info < (3, 11))' ||
         { echo 'raftsql needs Python 3.11 or later with venv (python3-venv on Debian).
         Install it, and set ansible_python_interpreter.'; exit 1; }
+      register: interpreter
       changed_when: false
 
     - name: Read the checksums of the installed files
@@ -38,6 +49,8 @@
 
     - name: Check whether the node is a running member
       ansible.builtin.shell: |
+        if [ -d /opt/raftsql ] && [ ! -L /opt/raftsql ]
+        then echo "The playbook can't take over a node that was installed by hand."; exit 1; fi
         if systemctl is-active --quiet raftsql && [ -e {{ (settings.data_dir ~ '/database.db') | quote }} ]
         then echo running; fi
       register: service
@@ -50,7 +63,7 @@
           - item in ['admin-password', 'environment'] or files[remote] | hash('sha256') == checksums[remote]
         fail_msg: >-
           {{ local }}/{{ item }} is missing, or differs from {{ remote }} on {{ inventory_hostname }}.
-          Nothing was changed. Restore it from your backup, or copy it from that server.
+          Nothing was changed. Restore {{ local }} from your backup.
         quiet: true
       vars:
         remote: /etc/raftsql/{{ item | basename }}
@@ -155,7 +168,6 @@
           ansible.builtin.copy:
             {src: "{{ item }}", dest: "{{ release }}/", mode: "644", directory_mode: "755"}
           loop: ["{{ wheel.files[0].path }}", "{{ clone }}/constraints.txt"]
-          when: "'/etc/raftsql/node.toml' in changed_files"
 
         - name: Install the packages
           ansible.builtin.shell: |
@@ -232,6 +244,7 @@
             - roster.rc == 0
             - members | selectattr('leader') | list != []
             - members | rejectattr('leader') | rejectattr('replication_state', '==', 'replicating') | list == []
+            - members | selectattr('voter') | list | length != 2
             - members | selectattr('stuck') | list == []
             - members | selectattr('missing_databases') | list == []
             - members | selectattr('last_contact_ms', '>', 1000) | list == []
@@ -243,7 +256,7 @@
           ansible.builtin.fail:
             msg: >-
               {{ inventory_hostname }} was not restarted, because
-              {{ roster.stderr if roster.rc else 'another node is down. Run `raftsql status`.' }}
+              {{ roster.stderr if roster.rc else 'another node is down, or there are only two voters. Run `raftsql status`.' }}
 
     - name: Update the node
       ansible.builtin.import_tasks: restart.yml

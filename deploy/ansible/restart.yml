@@ -44,7 +44,8 @@
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }} did not become ready, so no further node was restarted.
-          Fix the cause, and run the playbook again. The node's log ends with: {{ journal.stdout }}
+          Fix the cause, and run the playbook again. If no node is ready, first stop them all.
+          The node's log ends with: {{ journal.stdout }}
 
 - name: Remove the marker and the other releases
   ansible.builtin.shell: |

@@ -13,7 +13,7 @@ tls: "sslrootcert={{ local | urlencode }}/certs/ca.crt"
 
 # Each release has its own virtual environment, so a running node's packages never change.
 build: "{{ (wheel.files[0].checksum ~ lookup('file', clone ~ '/constraints.txt')) | hash('sha256') }}"
-release: "/opt/raftsql-{{ ((build ~ python) | hash('sha256'))[:12] }}"
+release: "/opt/raftsql-{{ ((build ~ python ~ interpreter.stdout_lines[-1]) | hash('sha256'))[:12] }}"
 
 default_settings:
   data_dir: /var/lib/raftsql/data
