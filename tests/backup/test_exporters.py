@@ -137,6 +137,7 @@ def loaded(script: str) -> apsw.Connection:
 
 @pytest.mark.e2e
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("examples", [10, *nightly(500)])
 def test_every_export_recreates_database(nodes: Nodes, examples: int) -> None:
     @settings(max_examples=examples, suppress_health_check=list(HealthCheck))
