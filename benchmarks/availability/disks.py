@@ -200,7 +200,7 @@ class _Server:
     def run(self) -> None:
         os.setsid()  # The disk must outlast a Ctrl-C, so that it can be unmounted.
         libc.prctl(1, 9)  # PR_SET_PDEATHSIG and SIGKILL: it must not outlast its parent.
-        self._image = os.memfd_create("disk")
+        self._image = libc.memfd_create(b"disk", 0)  # Some builds of Python lack this function.
         os.ftruncate(self._image, IMAGE_BYTES)
         request = memoryview(bytearray(2 * _MAX_WRITE_BYTES))
         with suppress(OSError):  # The file was unmounted.
