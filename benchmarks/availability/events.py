@@ -232,7 +232,8 @@ EVENTS = [
     # The database only grows, so the smaller sizes come first.
     _OwnDisksEvent("verify", "The hourly verification, at 300 MB", _routine(_verify),
                    megabytes=300),
-    Event("load", "Loading the data", _routine(Site.load), megabytes=0),
+    Event("load", "Loading the data", _routine(Site.load), megabytes=0,
+          exception="Writes that outpace the disks must wait for the checkpoint."),
     Event("kill", "The leader is killed", _kill),
     Event("freeze", "The leader is frozen", _freeze),
     _OwnDisksEvent("vanish", "The leader's host vanishes", partial(_lose_packets, turns=2)),
