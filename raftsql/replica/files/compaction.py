@@ -251,8 +251,8 @@ class Checkpoints:
     def make_durable(self) -> asyncio.Future[Position | None]:
         """Make the applied entries durable in the database. A disk error stops the node.
 
-        The result is the last durable position, or None if the database is being replaced or SQLite
-        is out of memory.
+        The result is the last durable position, or None if the database is being replaced or the
+        checkpoint is postponed (see `Compactor.compact`).
         """
         future = self._in_thread(self._compact)
         return asyncio.shield(future)  # Cancelling the caller must not hide a disk error.
@@ -388,6 +388,13 @@ class Checkpoints:
 MAX_WAL_FILE_BYTES: Final = 16 << 20
 """WAL file size in bytes above which the file is truncated when the WAL restarts."""
 
+CHECKPOINT_ATTEMPTS: Final = 3
+"""Number of attempts before a checkpoint is postponed.
+
+While a commit updates the header of the WAL index, even a passive checkpoint fails with
+SQLITE_BUSY, without calling a busy handler. The next attempt's read waits for that update.
+"""
+
 
 class Compactor:
     """Checkpoints a database through a dedicated connection."""
@@ -421,27 +428,35 @@ class Compactor:
     def compact(self) -> Position | None:
         """Make the applied entries durable, and return the position of the last applied entry.
 
-        The duration depends on the number of changed pages. Return None if SQLite is out of memory,
-        which a client's write can cause while it runs (see `Interrupter.limit_memory`).
+        The duration depends on the number of changed pages. Return None if the database stays
+        locked, or if SQLite is out of memory, which a client's write can cause while it runs (see
+        `Interrupter.limit_memory`).
         """
-        with self._errors_are_fatal(), suppress(apsw.NoMemError):
-            durable, _ = system_tables.position(self._connection)
-            self._page_bytes = self._connection.pragma("page_size")
-            _, before = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
-            self.copied_bytes = max(copied - before, 0) * self._page_bytes
-            self.progress = CheckpointProgress(copied, copied == pages)
-            if copied < pages:
-                self._disk.sync_file(self._wal)
-            if not self._directory_synced:
-                # SQLite syncs the directory for a new WAL, but not for a new database file.
-                self._disk.sync_directory(self._path.parent)
-                self._directory_synced = True
-            return durable
+        for _ in range(CHECKPOINT_ATTEMPTS):
+            with self._errors_are_fatal(), suppress(apsw.BusyError, apsw.NoMemError):
+                return self._checkpoint()
         return None
 
+    def _checkpoint(self) -> Position:
+        durable, _ = system_tables.position(self._connection)
+        self._page_bytes = self._connection.pragma("page_size")
+        _, before = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+        self.copied_bytes = max(copied - before, 0) * self._page_bytes
+        self.progress = CheckpointProgress(copied, copied == pages)
+        if copied < pages:
+            self._disk.sync_file(self._wal)
+        if not self._directory_synced:
+            # SQLite syncs the directory for a new WAL, but not for a new database file.
+            self._disk.sync_directory(self._path.parent)
+            self._directory_synced = True
+        return durable
+
     def left_bytes(self) -> int:
-        """Return the size of the committed pages in the WAL that are not yet copied."""
+        """Return the size of the committed pages in the WAL that are not yet copied.
+
+        The call must run in the writer thread, because a concurrent commit could make it fail.
+        """
         with self._errors_are_fatal():
             pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         return (pages - copied) * self._page_bytes

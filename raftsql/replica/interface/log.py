@@ -104,7 +104,7 @@ class ReplicatedLog:
         if durable is None:
             raise RequestError(
                 ErrorCode.OVERLOADED,
-                "cannot compact the log while the database is being replaced or memory is short;"
-                " try again later",
+                "cannot compact the log while the database is locked or being replaced, or memory"
+                " is short; try again later",
             )
         return durable

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -216,4 +217,37 @@ def test_checkpoint_is_postponed_while_write_uses_all_memory(node: Node) -> None
         assert node.compactor.compact() is None
     finally:
         apsw.hard_heap_limit(0)
+    assert node.compactor.compact() == Position(index=5, term=1)
+
+
+def test_checkpoint_is_repeated_if_it_meets_commit(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A commit holds the write lock while it updates the two copies of the WAL index's header."""
+    node.apply(5)
+    node.writer.execute("BEGIN IMMEDIATE")
+    read_position, header_bytes = system_tables.position, 48
+    with sibling_path(node.path, "-shm").open("r+b") as file, monkeypatch.context() as patch:
+        header = file.read(header_bytes)
+        second_copies = [bytes(header_bytes), header]
+
+        def read_just_before_commit(connection: apsw.Connection) -> object:
+            os.pwrite(file.fileno(), header, header_bytes)  # A read waits until the copies match.
+            position = read_position(connection)
+            os.pwrite(file.fileno(), second_copies.pop(0), header_bytes)
+            return position
+
+        patch.setattr(system_tables, "position", read_just_before_commit)
+        assert node.compactor.compact() == Position(index=5, term=1)
+    assert not second_copies
+    assert applied_after_power_loss(node, tmp_path / "after", 1) == 5
+
+
+def test_checkpoint_is_postponed_during_another_checkpoint(node: Node) -> None:
+    node.apply(5)
+    results = set()
+    node.vfs.during_sync = lambda: results.add(node.compactor.compact())
+    node.writer.wal_checkpoint()
+    node.vfs.during_sync = None
+    assert results == {None}
     assert node.compactor.compact() == Position(index=5, term=1)
