@@ -192,6 +192,7 @@ class Checkpoints:
         self._writeback = Writeback(stores.database)
         self._lock = threading.Lock()
         """The lock that a thread holds while using or closing `_compactor`."""
+        self._has_failed = False
         self._busy = False
         self._awaits_apply = False
         """Whether the leader's open transaction prevented the last WAL restart."""
@@ -246,13 +247,13 @@ class Checkpoints:
         with self._lock:
             self._compactor = Compactor(self._stores.database, Disk())
             self._writeback.resume()
-            self._busy = False
+            self._busy = self._has_failed = False
 
     def make_durable(self) -> asyncio.Future[Position | None]:
         """Make the applied entries durable in the database. A disk error stops the node.
 
-        The result is the last durable position, or None if the database is being replaced or the
-        checkpoint is postponed (see `Compactor.compact`).
+        The result is the last durable position. It is None if the database is being replaced, an
+        earlier checkpoint has failed, or this one is postponed (see `Compactor.compact`).
         """
         future = self._in_thread(self._compact)
         return asyncio.shield(future)  # Cancelling the caller must not hide a disk error.
@@ -264,7 +265,20 @@ class Checkpoints:
 
     def _with_compactor(self, work: Callable[[Compactor], T]) -> T | None:
         with self._lock:
-            return None if self._compactor is None else work(self._compactor)
+            return self._unless_failed(work)
+
+    def _unless_failed(self, work: Callable[[Compactor], T]) -> T | None:
+        """Run `work`, unless the database is closed or earlier work has failed. Hold `_lock`.
+
+        The event loop learns of a failed fsync only later, and queued work must not retry it.
+        """
+        if self._compactor is None or self._has_failed:
+            return None
+        try:
+            return work(self._compactor)
+        except StateMachineStopped:
+            self._has_failed = True
+            raise
 
     def _compact(self, compactor: Compactor) -> Position | None:
         """Run one round of a checkpoint.
@@ -274,9 +288,8 @@ class Checkpoints:
         """
         size = self._stores.machine.wal_bytes
         self._writeback.write_wal()
-        if self._writeback.is_cancelled:
+        if self._writeback.is_cancelled or (durable := compactor.compact()) is None:
             return None
-        durable = compactor.compact()
         self._synced = size
         self.next_commit_syncs |= compactor.progress.is_complete
         self._writeback.write_database(compactor.copied_bytes)
@@ -348,9 +361,8 @@ class Checkpoints:
             if machine.is_stopped:
                 return  # A repair has begun since the checkpoint.
             self._awaits_apply = machine.in_transaction
-            if self._compactor is None or machine.in_transaction:
-                return
-            self._finish_checkpoint(self._compactor)
+            if not machine.in_transaction:
+                self._unless_failed(self._finish_checkpoint)
         finally:
             self._lock.release()
 
@@ -432,9 +444,10 @@ class Compactor:
         locked, or if SQLite is out of memory, which a client's write can cause while it runs (see
         `Interrupter.limit_memory`).
         """
-        for _ in range(CHECKPOINT_ATTEMPTS):
-            with self._errors_are_fatal(), suppress(apsw.BusyError, apsw.NoMemError):
-                return self._checkpoint()
+        with self._errors_are_fatal(), suppress(apsw.NoMemError):
+            for _ in range(CHECKPOINT_ATTEMPTS):
+                with suppress(apsw.BusyError):
+                    return self._checkpoint()
         return None
 
     def _checkpoint(self) -> Position:

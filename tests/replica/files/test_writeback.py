@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import re
@@ -156,6 +157,24 @@ async def test_failed_writeback_stops_node_like_failed_sync(
         failure = await until(lambda: node.replica_loop.failure)
     assert isinstance(failure, StateMachineStopped)
     assert f"{file}: [Errno {error}]" in str(failure)
+
+
+async def test_queued_checkpoint_does_not_retry_failed_writeback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [OSError(errno.EIO, "the kernel reports this only once")]
+
+    def fail_once(name: str, size: int) -> None:
+        if errors:
+            raise errors.pop()
+
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        on_write_back(monkeypatch, fail_once)
+        queued = [node.replica_loop.checkpoints.make_durable() for _ in range(2)]
+        first, second = await asyncio.gather(*queued, return_exceptions=True)
+    assert isinstance(first, StateMachineStopped)
+    assert second is None
 
 
 def is_locked(path: Path) -> bool:
