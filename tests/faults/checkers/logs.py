@@ -1,7 +1,7 @@
 """Finds the violations that the nodes have noticed themselves.
 
 A node stops applying its log at such a violation, so the clients may see only a timeout. If the
-node is then repaired, they see nothing at all.
+node is then repaired or restarted, they see nothing at all.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from tests.faults.history import Violation
 PROBLEMS: Final = {
     "diverged": re.compile(r"\bDiverged: (.*)"),
     "lost a committed entry": re.compile(r"(cannot truncate committed entry \d+)"),
+    "stopped by itself": re.compile(r"stopping after a fatal error: (?!.*\(injected\))(.*)"),
 }
 
 
