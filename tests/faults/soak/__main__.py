@@ -1,12 +1,13 @@
 """Run a soak test, which checks for resource leaks under a steady load.
 
 The test runs three real nodes and one client process on this machine. Every few seconds, the test
-samples each node's memory, file descriptors, threads and disk use, and the client's latencies.
-After a warm-up, each series must stay within its growth limit. Use --leak to check that an injected
-leak exceeds the limits.
+samples each node's memory, file descriptors, threads and disk use, and the client's p99 latencies.
+After a warm-up, each series must stay within its growth limit. The test then compares the median
+latencies with those of a new cluster, which takes two more minutes. No node may exit, and no
+operation may fail. Use --leak to check that an injected leak exceeds the limits.
 
-While a hypervisor steals CPU time, latency reflects the load on the host. The run is extended to
-replace those samples, and fails if it can't collect enough others.
+While a hypervisor steals CPU time, stalls reflect the load on the host. The test ignores those
+p99 latencies, and fails if too few others remain.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import math
 import sys
 import time
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final
 
 from tests.faults.results import commit, machine
+from tests.faults.soak.control import Comparison, alternate, compare
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import Load
 from tests.faults.soak.plot import Panel, plot
@@ -32,8 +34,7 @@ LOG_FLAGS: Final = ("--max-log-entries", "10000", "--log-tail-entries", "1000")
 """Options that make the nodes compact their logs about once a minute."""
 MAX_STOLEN_CORES: Final = 0.02
 """A sample is disturbed if the hypervisor stole more than this fraction of a core."""
-MAX_DURATION_FACTOR: Final = 3
-"""Limit for the duration of an extended run, as a multiple of the requested duration."""
+MAX_DISTURBED_FRACTION: Final = 2 / 3
 NODE_LIMITS: Final = {
     "memory_mb": ("memory, MB", Limit(0.06, 4)),
     "handles": ("open files and sockets", Limit(0.03, 2)),
@@ -42,17 +43,19 @@ NODE_LIMITS: Final = {
     "journal_mb": ("journal size, MB", Limit(0.15, 8)),
 }
 CLIENT_LIMITS: Final = {
-    "writes_p50_ms": ("writes, p50 ms", Limit(0.3, 1)),
     "writes_p99_ms": ("writes, p99 ms", Limit(0.5, 15)),
-    "reads_p50_ms": ("reads, p50 ms", Limit(0.3, 1)),
     "reads_p99_ms": ("reads, p99 ms", Limit(0.5, 15)),
+}
+CONTROL_LIMITS: Final = {
+    "writes_p50_ms": ("writes, p50 ms", Limit(0.3, 1)),
+    "reads_p50_ms": ("reads, p50 ms", Limit(0.3, 1)),
 }
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m tests.faults.soak", description=__doc__)
     add = parser.add_argument
-    add("--minutes", type=float, default=30.0, help="Duration in minutes (default: 30)")
+    add("--minutes", type=float, default=30.0, help="Minutes of steady load (default: 30)")
     add("--rate", type=float, default=300.0, help="Operations per second (default: 300)")
     add("--interval", type=float, default=5.0, help="Seconds between samples (default: 5)")
     add("--leak", choices=list(LEAKS), default="", help="Leak to inject into the nodes")
@@ -67,47 +70,64 @@ def parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-class LeakingNodes(Nodes):
-    """A cluster whose nodes have an injected leak."""
+class SoakNodes(Nodes):
+    """Three nodes that must keep running, and may have an injected leak."""
 
-    def __init__(self, count: int, leak: str, *flags: str) -> None:
-        super().__init__(count, *flags)
-        self.program = (sys.executable, "-m", "tests.faults.soak.leaks", leak)
+    def __init__(self, leak: str = "") -> None:
+        super().__init__(3, *LOG_FLAGS)
+        if leak:
+            self.program = (sys.executable, "-m", "tests.faults.soak.leaks", leak)
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            self.check_running()
+        finally:
+            super().__exit__(*error)
+
+    def check_running(self) -> None:
+        """Fail if a node has exited. A failover hides that from the client."""
+        for number, process in self.processes.items():
+            code = process.poll()
+            assert code is None, f"node {number} exited with code {code}:\n{self.log(number)}"
 
 
-async def soak(nodes: Nodes, options: argparse.Namespace) -> dict[str, Any]:
-    """Run the load while sampling the nodes, and return the measurements."""
-    load = Load(nodes.url, options.rate)
-    await load.prepare()
+async def sample_under_load(
+    nodes: SoakNodes, load: Load, seconds: float, interval: float
+) -> list[dict[str, Any]]:
+    """Run the load for `seconds`, and return one sample for each interval."""
     started_at, samples, stolen = time.monotonic(), [], stolen_seconds()
-    load_task = asyncio.create_task(load.run())
-    load.latencies()
-    missing_samples = math.ceil(options.minutes * 60 / options.interval)
-    max_seconds = options.minutes * 60 * MAX_DURATION_FACTOR
-    while missing_samples and not load_task.done():
-        if (at := time.monotonic() - started_at) >= max_seconds:
-            break
-        await asyncio.sleep(options.interval - at % options.interval)
-        seen = [await asyncio.to_thread(sample, nodes, number) for number in nodes.processes]
-        now = time.monotonic() - started_at
-        before, stolen = stolen, stolen_seconds()
-        client = load.latencies() | {"stolen_seconds": stolen - before}
-        is_disturbed = stolen - before > MAX_STOLEN_CORES * options.interval
-        samples.append({"at": now, "client": client, "nodes": seen, "is_disturbed": is_disturbed})
-        if not is_disturbed:
-            missing_samples -= 1
-    load.stopped = True
-    await load_task
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(load.run(seconds))
+        while (at := time.monotonic() - started_at) < seconds:
+            await asyncio.sleep(interval - at % interval)
+            nodes.check_running()
+            seen = [await asyncio.to_thread(sample, nodes, number) for number in nodes.processes]
+            now = time.monotonic() - started_at
+            before, stolen = stolen, stolen_seconds()
+            client = load.latencies() | {"stolen_seconds": stolen - before}
+            is_disturbed = stolen - before > MAX_STOLEN_CORES * interval
+            samples.append(
+                {"at": now, "client": client, "nodes": seen, "is_disturbed": is_disturbed}
+            )
+    return samples
+
+
+async def soak(nodes: SoakNodes, options: argparse.Namespace) -> dict[str, Any]:
+    """Soak the nodes, compare them with new ones, and return the measurements."""
+    async with Load(nodes.url, options.rate) as load:
+        samples = await sample_under_load(nodes, load, options.minutes * 60, options.interval)
+        operations = dict(load.operations)
+        with SoakNodes(options.leak) as control:  # A real leak would be in both clusters too.
+            pairs = await alternate(load, control.url, options.rate)
     return {
-        "minutes": round(samples[-1]["at"] / 60, 1),
-        "missing_samples": missing_samples,
+        "minutes": options.minutes,
         "rate": options.rate,
         "leak": options.leak,
         "machine": machine(),
         "commit": commit(),
-        "operations": dict(load.operations),
-        "errors": dict(load.errors),
+        "operations": operations,
         "samples": samples,
+        "pairs": pairs,
     }
 
 
@@ -134,15 +154,22 @@ def trends(data: dict[str, Any]) -> dict[tuple[str, str], Trend]:
     }
 
 
+def comparisons(data: dict[str, Any]) -> dict[str, Comparison]:
+    """Return each comparison with the control, by title."""
+    return {
+        title: compare(data["pairs"], name, limit)
+        for name, (title, limit) in CONTROL_LIMITS.items()
+    }
+
+
 def format_table(data: dict[str, Any]) -> str:
-    """Return the trends as a Markdown table."""
+    """Return the trends and the comparisons as Markdown tables."""
     operations = sum(data["operations"].values())
-    errors = ", ".join(f"{count} {name}" for name, count in data["errors"].items())
     last = data["samples"][-1]["nodes"]
     compactions = ", ".join(f"{node.get('compactions', 0):.0f}" for node in last)
     lines = [
         f"{data['minutes']:g} minutes at {data['rate']:g} operations per second: {operations} "
-        f"operations, {errors or 'no errors'}; logs compacted {compactions} times; "
+        f"operations; logs compacted {compactions} times; "
         f"{data['machine']}, commit {data['commit']}",
         "",
         "| measurement | process | median | growth after warm-up | limit | growth per hour "
@@ -155,6 +182,16 @@ def format_table(data: dict[str, Any]) -> str:
             f"| {names[name]} | {process} | {item.median_value:.1f} | {item.growth:+.2f} | "
             f"{item.limit:.1f} | {item.hourly:+.1f} | {'flat' if item.is_flat else 'GROWS'} |"
         )
+    lines += [
+        "",
+        "| measurement | new cluster | excess | limit | result |",
+        "|---|---|---|---|---|",
+    ]
+    lines += [
+        f"| {title} | {item.control:.1f} | {item.excess:+.2f} | {item.limit:.1f} | "
+        f"{'flat' if item.is_flat else 'GROWS'} |"
+        for title, item in comparisons(data).items()
+    ]
     return "\n".join(lines)
 
 
@@ -179,11 +216,11 @@ def panels(data: dict[str, Any]) -> list[Panel]:
 
 
 def main() -> int:
-    """Run or summarize a soak test. Return 1 if a series grows or samples are missing."""
+    """Run or summarize a soak test. Return 1 if a series grows or the host was too busy."""
     options = parse_options()
     if not options.summary:
-        nodes = LeakingNodes(3, options.leak, *LOG_FLAGS) if options.leak else Nodes(3, *LOG_FLAGS)
-        with nodes:
+        options.json.unlink(missing_ok=True)
+        with SoakNodes(options.leak) as nodes:
             data = asyncio.run(soak(nodes, options))
         options.json.parent.mkdir(parents=True, exist_ok=True)
         options.json.write_text(json.dumps(data) + "\n")
@@ -194,10 +231,12 @@ def main() -> int:
             f"{data['minutes']:g} minutes at {data['rate']:g} operations per second, three nodes"
         )
         options.plot.write_text(plot(title, panels(data)))
-    if missing := data["missing_samples"]:
-        print(f"{missing} samples are missing because of CPU steal time; use a quieter machine")
+    disturbed = fmean(item["is_disturbed"] for item in data["samples"])
+    if disturbed > MAX_DISTURBED_FRACTION:
+        print(f"CPU steal time disturbed {disturbed:.0%} of the samples; use a quieter machine")
         return 1
-    return 0 if all(item.is_flat for item in trends(data).values()) else 1
+    results: list[Trend | Comparison] = [*trends(data).values(), *comparisons(data).values()]
+    return 0 if all(item.is_flat for item in results) else 1
 
 
 if __name__ == "__main__":

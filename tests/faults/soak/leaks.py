@@ -7,33 +7,35 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from typing import Any, Final
 from unittest.mock import patch
 
 LEAK_BYTES: Final = 2_000
 BATCHES_PER_LEAKED_FILE: Final = 100
+ADDED_SECONDS_PER_BATCH: Final = 50e-9
 
 
-def _around_applied(leak: Callable[[int], None]) -> None:
+def _before_apply(leak: Callable[[int], None]) -> None:
     """Call `leak` with a running count whenever a batch is applied."""
     from raftsql.replica.applier import Applier
 
-    original, count = Applier._applied, 0
+    original, count = Applier.apply, 0
 
-    def applied(self: Any, entries: Any, results: Any) -> None:
+    def apply(self: Any, entries: Any) -> Any:
         nonlocal count
         count += 1
         leak(count)
-        original(self, entries, results)
+        return original(self, entries)
 
-    Applier._applied = applied  # type: ignore[method-assign]
+    Applier.apply = apply  # type: ignore[method-assign]
 
 
 def memory() -> None:
     """Leak memory for every applied batch."""
     leaked: list[bytes] = []
-    _around_applied(lambda _: leaked.append(os.urandom(LEAK_BYTES)))
+    _before_apply(lambda _: leaked.append(os.urandom(LEAK_BYTES)))
 
 
 def handles() -> None:
@@ -43,7 +45,7 @@ def handles() -> None:
         if count % BATCHES_PER_LEAKED_FILE == 0:
             os.open(os.devnull, os.O_RDONLY)
 
-    _around_applied(leak)
+    _before_apply(leak)
 
 
 def disk() -> None:
@@ -53,7 +55,12 @@ def disk() -> None:
     patch.object(LogCompaction, "check", lambda self: None).start()
 
 
-LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk}
+def latency() -> None:
+    """Make each batch slower than the previous one, like a search through a growing list."""
+    _before_apply(lambda count: time.sleep(count * ADDED_SECONDS_PER_BATCH))
+
+
+LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk, "latency": latency}
 
 
 def main(arguments: list[str]) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import raftsql
 
@@ -25,25 +25,37 @@ CREATE INDEX event_client ON event(client);
 CREATE TABLE queue(id INTEGER PRIMARY KEY AUTOINCREMENT, client INTEGER, body TEXT);
 """
 
+Latencies = dict[str, float]
+
 
 class Load:
     """The clients of the soak test, and their latencies since the last sample."""
 
     def __init__(self, url: str, rate: float) -> None:
         self._url, self._interval = url, CLIENTS / rate
-        self.stopped = False
+        self._connections: list[Any] = []
+        self._rngs = [random.Random(f"soak {number}") for number in range(CLIENTS)]
+        self._offsets = [rng.uniform(0, self._interval) for rng in self._rngs]
         self.operations: Counter[str] = Counter()
-        self.errors: Counter[str] = Counter()
         self._latencies: dict[str, list[float]] = {}
 
-    async def prepare(self) -> None:
+    async def __aenter__(self) -> Self:
+        await self._prepare()
+        self._connections = [await self._connection() for _ in range(CLIENTS)]
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for connection in self._connections:
+            await connection.close()
+
+    async def _prepare(self) -> None:
         """Create the tables, and fill them to their steady-state size."""
         rng = random.Random("soak")
         async with await self._connection() as connection:
             await connection.executescript(SCHEMA)
             accounts = [(number, 1000, _text(rng)) for number in range(ROWS)]
             await connection.executemany("INSERT INTO account VALUES(?, ?, ?)", accounts)
-            events = [(slot, 0, _text(rng)) for slot in range(ROWS)]
+            events = [(slot, slot % CLIENTS, _text(rng)) for slot in range(ROWS)]
             await connection.executemany(
                 "INSERT INTO event(slot, client, body) VALUES(?, ?, ?)", events
             )
@@ -53,29 +65,27 @@ class Load:
     async def _connection(self) -> Any:
         return await raftsql.AsyncConnection.connect(self._url, autocommit=True, timeout=TIMEOUT_S)
 
-    async def run(self) -> None:
-        """Run all clients until `stopped` is set."""
-        await asyncio.gather(*(self._client(number) for number in range(CLIENTS)))
+    async def run(self, seconds: float) -> None:
+        """Run the operations that are due within `seconds`. Any error ends the run."""
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(CLIENTS):
+                tasks.create_task(self._client(number, seconds))
 
-    async def _client(self, number: int) -> None:
-        rng, loop = random.Random(f"soak {number}"), asyncio.get_running_loop()
-        connection = await self._connection()
-        due = loop.time() + rng.uniform(0, self._interval)
-        while not self.stopped:
+    async def _client(self, number: int, seconds: float) -> None:
+        connection, rng = self._connections[number], self._rngs[number]
+        loop = asyncio.get_running_loop()
+        due, end = loop.time() + self._offsets[number], loop.time() + seconds
+        while due < end:
             await asyncio.sleep(max(0.0, due - loop.time()))
             kind = rng.choices(list(KINDS), WEIGHTS)[0]
-            try:
-                await KINDS[kind](connection, number, rng)
-            except raftsql.Error as error:
-                self.errors[type(error).__name__] += 1
+            await KINDS[kind](connection, number, rng)
             self.operations[kind] += 1
             self._latencies.setdefault("reads" if kind in READS else "writes", []).append(
                 (loop.time() - due) * 1000
             )
             due += self._interval
-        await connection.close()
 
-    def latencies(self) -> dict[str, float]:
+    def latencies(self) -> Latencies:
         """Return percentiles of the latencies since the last call, in milliseconds, and clear the
         samples.
         """

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.faults.soak.__main__ import format_table, main, trends
+from tests.faults.soak.__main__ import SoakNodes, format_table, main, trends
+from tests.faults.soak.control import compare
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import KINDS, READS, WEIGHTS, Load
 from tests.faults.soak.plot import plot
@@ -56,19 +57,30 @@ def test_outliers_and_falling_series_are_flat() -> None:
     assert fit_trend(series(lambda at: 100 - at / 100), LIMIT).is_flat
 
 
-def measurements(leak: float) -> dict[str, Any]:
+@pytest.mark.parametrize(("slowdown", "is_flat"), [(1.0, True), (1.2, True), (1.4, False)])
+@pytest.mark.parametrize("drift", [-0.1, 0.0, 0.3])
+def test_control_separates_slower_nodes_from_slower_host(
+    slowdown: float, is_flat: bool, drift: float
+) -> None:
+    pairs = [({"ms": 8 + n * drift}, {"ms": (8 + (n + 0.5) * drift) * slowdown}) for n in range(27)]
+    assert compare(pairs, "ms", Limit(0.3, 1)).is_flat == is_flat
+
+
+def measurements(leak: float, slowdown: float = 1.0, disturbed_seconds: int = 0) -> dict[str, Any]:
+    control = {"writes_p50_ms": 5.0, "reads_p50_ms": 2.0}
+    pair = control, control | {"writes_p50_ms": 5.0 * slowdown}
     node = {"memory_mb": 70.0, "handles": 30.0, "compactions": 12.0}
     samples = [
         {
             "at": float(at),
-            "is_disturbed": False,
-            "client": {"writes_p50_ms": 2.0},
+            "is_disturbed": at < disturbed_seconds,
+            "client": {"writes_p99_ms": 2.0},
             "nodes": [node, node | {"memory_mb": 70.0 + at * leak}],
         }
         for at in range(0, 600, 5)
     ]
     return {
-        "minutes": 10, "rate": 300, "operations": {"update": 7}, "errors": {"TimedOut": 1},
+        "minutes": 10, "rate": 300, "operations": {"update": 7}, "pairs": [pair],
         "machine": "here", "commit": "abc", "samples": samples,
     }  # fmt: skip
 
@@ -80,7 +92,7 @@ def test_report_names_leaking_node() -> None:
         ("memory_mb", "node 2")
     ]
     table = format_table(leaky)
-    assert "7 operations, 1 TimedOut; logs compacted 12, 12 times" in table
+    assert "7 operations; logs compacted 12, 12 times" in table
     assert "| memory, MB | node 2 |" in table
     assert table.count("GROWS") == 1
 
@@ -89,19 +101,33 @@ def test_report_names_leaking_node() -> None:
 def test_steal_time_explains_latency_but_not_leaks(is_disturbed: bool) -> None:
     data = measurements(0.1)
     for item in data["samples"][70:]:
-        item.update(client={"writes_p50_ms": 20.0}, is_disturbed=is_disturbed)
-    assert trends(data)["writes_p50_ms", "client"].is_flat == is_disturbed
+        item.update(client={"writes_p99_ms": 200.0}, is_disturbed=is_disturbed)
+    assert trends(data)["writes_p99_ms", "client"].is_flat == is_disturbed
     assert trends(data)["memory_mb", "node 2"] == trends(measurements(0.1))["memory_mb", "node 2"]
 
 
-@pytest.mark.parametrize(("missing", "status"), [(0, 0), (5, 1)])
-def test_fails_if_samples_are_missing(
-    missing: int, status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("data", "status"),
+    [
+        pytest.param(measurements(0.0), 0, id="flat"),
+        pytest.param(measurements(0.1), 1, id="leak"),
+        pytest.param(measurements(0.0, slowdown=1.4), 1, id="slowdown"),
+        pytest.param(measurements(0.0, disturbed_seconds=500), 1, id="busy host"),
+    ],
+)
+def test_exit_status(
+    data: dict[str, Any], status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "soak.json"
-    file.write_text(json.dumps(measurements(0.0) | {"missing_samples": missing}))
+    file.write_text(json.dumps(data))
     monkeypatch.setattr("sys.argv", ["soak", "--summary", "--json", str(file)])
     assert main() == status
+
+
+@pytest.mark.e2e
+def test_fails_if_node_exits() -> None:
+    with pytest.raises(AssertionError, match="node 3 exited"), SoakNodes() as nodes:
+        nodes.kill(3)
 
 
 def test_plot_has_panel_per_measurement_and_line_per_node() -> None:
