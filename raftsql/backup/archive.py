@@ -1,13 +1,13 @@
 """The archive format, and point-in-time recovery from an archive.
 
-An archive is a flat directory, or a path in an object store, with three kinds of files:
+An archive is a directory, or a path in an object store, with three kinds of files:
 
     raftsql-CLUSTER-INDEX-TERM-TIME-*.base            a base backup: the database after one entry
     raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME-*.log   a log segment: a range of committed entries
     raftsql-CLUSTER-ID-*.key                          a key that decrypts the password verifiers
 
 The `*` stands for the fields that authenticate a file, which `signing.py` describes. The name
-of an encrypted file has the additional extension `.age`.
+of an encrypted file has the additional extension `.age`. `listing.py` describes the subdirectories.
 
 To rebuild a point in time, take the newest base backup before that point and replay the later
 entries with the same state machine that a node uses.
@@ -26,7 +26,9 @@ A file that is missing, corrupted or from a different history is reported, never
 
 from __future__ import annotations
 
+import itertools
 import logging
+import posixpath
 import re
 import tempfile
 import zlib
@@ -170,6 +172,9 @@ class Segment(NamedTuple):
     def end(self) -> Position:
         return Position(self.last, self.term)
 
+    def ends_after(self, base: BaseBackup) -> bool:
+        return (self.term, self.last) > (base.term, base.last)
+
 
 class SegmentContent(msgspec.Struct, array_like=True, frozen=True):
     """The decoded contents of a log segment."""
@@ -214,8 +219,7 @@ def _stamp(clock_ms: int) -> str:
 
 
 def _parse_stamp(stamp: str) -> int:
-    at = datetime.strptime(f"{stamp}+0000", "%Y%m%dT%H%M%S.%f%z")
-    return round(at.timestamp() * 1000)
+    return round(datetime.fromisoformat(f"{stamp}Z").timestamp() * 1000)
 
 
 def describe_base(cluster: str, end: Position, clock_ms: int) -> str:
@@ -296,11 +300,12 @@ def archive_files(files: Iterable[StoredFile]) -> Iterator[BaseBackup | Segment]
 
 
 def _parse_name(file: StoredFile) -> BaseBackup | Segment | None:
-    if match := _SEGMENT_NAME.fullmatch(file.name):
+    name = posixpath.basename(file.name)
+    if match := _SEGMENT_NAME.fullmatch(name):
         cluster, first, last, before, term, stamp, restored, profile, digest = match.groups()
         numbers = int(first), int(last), int(before), int(term), _parse_stamp(stamp)
         return Segment(cluster, *numbers, restored is not None, profile, digest, *file)
-    if match := _BASE_NAME.fullmatch(file.name):
+    if match := _BASE_NAME.fullmatch(name):
         cluster, last, term, stamp, profile, digest = match.groups()
         clock_ms = _parse_stamp(stamp)
         return BaseBackup(cluster, int(last), int(term), clock_ms, profile, digest, *file)
@@ -641,17 +646,22 @@ class LoggedWrite(NamedTuple):
 
 
 def newest_writes(
-    archive: Archive, table: str, *, last: int, until_ms: int = END_OF_TIME_MS
+    archive: Archive,
+    table: str,
+    *,
+    last: int,
+    until_ms: int = END_OF_TIME_MS,
+    older: Iterable[Segment] = (),
 ) -> Iterator[tuple[int, list[LoggedWrite]]]:
     """Find the newest writes that mention `table`, up to a limit of `last` writes.
 
     If `table` is empty, all writes match. Segments are read from newest to oldest until enough
     writes are found. After each segment, yield the segment's timestamp and the writes found so far,
-    newest first.
+    newest first. If `archive` has only the newest segments, the search continues with `older`.
     """
     result: list[LoggedWrite] = []
     table, following = ascii_upper(table), 0
-    for segment in reversed(archive.segments):
+    for segment in itertools.chain(reversed(archive.segments), older):
         if len(result) > last:
             break
         if segment.clock_ms > until_ms or (following and segment.first >= following):

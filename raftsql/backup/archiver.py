@@ -1,9 +1,9 @@
 """Continuous archiving: upload the committed log, and periodically a base backup.
 
 The leader archives in the background. The file names at the destination are the only state, so a
-new leader lists them and resumes after the last segment that matches its own log. Log compaction
-keeps unarchived entries for as long as it can. If they are compacted anyway, a new base backup
-starts a new chain of segments.
+new leader lists the newest ones, and resumes after the last segment that matches its own log. Log
+compaction keeps unarchived entries for as long as it can. If they are compacted anyway, a new base
+backup starts a new chain of segments.
 
 A file gets its final name only when it is complete. If a leader crashes during an upload, the worst
 outcome is that its successor uploads the same entries again.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import posixpath
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -29,10 +30,9 @@ import apsw
 
 from raftsql.backup.archive import (
     ENCRYPTED_EXTENSION,
-    Archive,
+    BaseBackup,
     Segment,
     SegmentContent,
-    archive_files,
     describe_base,
     describe_password_key,
     describe_segment,
@@ -42,6 +42,7 @@ from raftsql.backup.archive import (
 from raftsql.backup.backups import BackupError, Backups
 from raftsql.backup.encryption import encrypt
 from raftsql.backup.files import Destination, find_file_corruption
+from raftsql.backup.listing import Listing, segment_directory
 from raftsql.backup.signing import ArchiveKey
 from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
@@ -115,6 +116,8 @@ class Archiver:
         """The term in which this node last listed the destination's files (initially 0)."""
         self._end = Position(0, 0)
         """The position of the last entry in the archive."""
+        self._next_upload = 0
+        """The number of the next segment's upload, which determines its directory."""
         self._start = 0
         """The index after which the current unbroken chain of segments starts.
 
@@ -188,7 +191,10 @@ class Archiver:
         term, raft_log = self._database.group.term, self._database.log
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._database.log.retain_after(raft_log.base_index)
-        archive = await self.list_archive()
+        listing = await self.list_archive()
+        own_bases = list(filter(self._matches_log, listing.bases))
+        archive = await run_in_daemon(listing.since, own_bases[-1] if own_bases else None)
+        self._next_upload = await run_in_daemon(listing.next_upload)
         await run_in_daemon(self._send_password_keys)
         newest = archive.segments[-1:] or archive.bases[-1:]
         if newest and newest[0].name.endswith(ENCRYPTED_EXTENSION) and not self._recipients:
@@ -196,25 +202,18 @@ class Archiver:
                 "the archive was encrypted until now, but this node will upload unencrypted files;"
                 " set archive_recipients on every node"
             )
-        known = [segment for segment in archive.segments if raft_log.contains(segment.end)]
+        known = next((s for s in reversed(archive.segments) if raft_log.contains(s.end)), None)
         bases = [base for base in archive.bases if raft_log.contains(base.end)]
         chain: list[Segment] = []
         if known:
-            chain = archive.chain(known[-1])
-            self._end = known[-1].end
-            self._start = self._end.index if known[-1].is_restored else chain[0].first - 1
+            chain = archive.chain(known)
+            self._end = known.end
+            self._start = self._end.index if known.is_restored else chain[0].first - 1
         elif bases:
             self._end, self._start = bases[-1].end, bases[-1].last
         else:
             self._start_chain()
-        log_terms = {base: raft_log.term(base.last) or base.term for base in archive.bases}
-        usable = [
-            base
-            for base in archive.bases
-            if self._start <= base.last <= raft_log.last_index
-            and log_terms[base] == base.term
-            and base.profile == self._profile
-        ]
+        usable = [b for b in own_bases if b.last >= self._start and b.profile == self._profile]
         self._base = usable[-1].last if usable else 0
         self._base_at = usable[-1].clock_ms / 1000 if usable else 0.0
         self._base_bytes = usable[-1].size_bytes if usable else 0
@@ -224,21 +223,14 @@ class Archiver:
             self._start = self._end.index
         self._term = term
 
-    async def list_archive(self) -> Archive:
-        """List this cluster's authentic files. Raises OSError."""
-        return await run_in_daemon(self._list_archive)
+    def _matches_log(self, base: BaseBackup) -> bool:
+        """Return whether a base backup ends with an entry of this node's log, or before the log."""
+        raft_log = self._database.log
+        return base.last < raft_log.base_index or raft_log.contains(base.end)
 
-    def _list_archive(self) -> Archive:
-        files = archive_files(self._destination.list_files())
-        ours = [file for file in files if file.cluster == self._cluster]
-        authentic = [file for file in ours if self.key.has_signed(file.name)]
-        if len(authentic) < len(ours):
-            log.warning(
-                "ignoring %d archive files that the archive key did not sign; check that"
-                " archive_key_file has the same contents on all nodes",
-                len(ours) - len(authentic),
-            )
-        return Archive(self._destination, authentic)
+    async def list_archive(self) -> Listing:
+        """List this cluster's base backups and directories of segments. Raises OSError."""
+        return await run_in_daemon(Listing, self._destination, self._cluster, self.key)
 
     def _send_password_keys(self) -> None:
         """Upload the password keys that the archive lacks. This method blocks."""
@@ -252,7 +244,7 @@ class Archiver:
                     file.flush()
                     self._upload(Path(file.name), description, ".key")
 
-    def _upload(self, path: Path, description: str, extension: str) -> None:
+    def _upload(self, path: Path, description: str, extension: str, directory: str = "") -> None:
         """Encrypt a file if there are recipients, and upload it under a signed name.
 
         This method blocks and runs in a thread.
@@ -264,7 +256,7 @@ class Archiver:
                 encrypted.flush()
                 path, extension = Path(encrypted.name), extension + ENCRYPTED_EXTENSION
             name = self.key.signed_name(description, self._profile, path, extension)
-            self._destination.put(path, name)
+            self._destination.put(path, posixpath.join(directory, name))
 
     def _temporary_file(self) -> IO[bytes]:
         # This name pattern makes the node delete the file on restart, like an unfinished backup.
@@ -308,7 +300,9 @@ class Archiver:
         with self._temporary_file() as file:
             size = file.write(encode_archive_segment(content))
             file.flush()
-            self._upload(Path(file.name), describe_segment(content, clock_ms), ".log")
+            directory = segment_directory(self._cluster, self._next_upload)
+            self._upload(Path(file.name), describe_segment(content, clock_ms), ".log", directory)
+        self._next_upload += 1
         self._end = content.last
         if has_writes:
             self._since_bytes += size
@@ -367,17 +361,23 @@ class Archiver:
         """
         # Use the cluster's time, so that a wrong clock on this machine cannot delete anything.
         horizon_ms = self._database.group.clock_ms() - self._keep_seconds * 1000
-        archive = await self.list_archive()
-        old = [base for base in archive.bases if base.clock_ms <= horizon_ms]
+        listing = await self.list_archive()
+        old = [base for base in listing.bases if base.clock_ms <= horizon_ms]
         if not old:
             return
         # After a key change on an idle cluster, several base backups have the same position.
         old.sort(key=lambda base: (base.term, base.last, base.profile == self._profile))
         for base in old[:-1]:
             await run_in_daemon(self._destination.delete, base.name)
-        for segment in archive.segments:
-            if segment.last <= old[-1].last and segment.clock_ms <= horizon_ms:
-                await run_in_daemon(self._destination.delete, segment.name)
+        for directory in listing.directories:
+            segments = await run_in_daemon(listing.segments_in, directory)
+            for segment in segments:
+                if segment.last <= old[-1].last and segment.clock_ms <= horizon_ms:
+                    await run_in_daemon(self._destination.delete, segment.name)
+            if segments and segments[-1].ends_after(old[-1]):
+                return
+            if directory != listing.directories[-1]:  # An upload may be about to use the last one.
+                await run_in_daemon(self._destination.delete_if_empty, directory)
 
     def status(self) -> dict[str, Any]:
         return {

@@ -12,6 +12,7 @@ name only when it is complete. New files and directories are readable only by th
 from __future__ import annotations
 
 import os
+import posixpath
 import shutil
 import tempfile
 import time
@@ -49,6 +50,7 @@ class BackupFileError(Exception):
 
 class StoredFile(NamedTuple):
     name: str
+    """The path below the destination, with `/` as the separator."""
     size_bytes: int
 
 
@@ -62,13 +64,11 @@ class Directory:
         return str(self.path.absolute())
 
     def put(self, file: Path, name: str) -> None:
-        Files().make_directory(self.path)
-        for leftover in self.path.glob(f"{TEMPORARY_PREFIX}*"):
-            with suppress(OSError):  # For example, another upload has just renamed its file.
-                if time.time() - leftover.stat().st_mtime > ABANDONED_SECONDS:
-                    leftover.unlink()
+        directory = (self.path / name).parent
+        Files().make_directory(directory)
+        _delete_abandoned_files(directory)
         # Never reopen the copy by name. Other users may be able to replace it with a symlink.
-        descriptor, copy = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=self.path)
+        descriptor, copy = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=directory)
         try:
             with os.fdopen(descriptor, "wb") as target, file.open("rb") as source:
                 shutil.copyfileobj(source, target, PART_BYTES)
@@ -77,22 +77,43 @@ class Directory:
             Path(copy).replace(self.path / name)
         finally:
             Path(copy).unlink(missing_ok=True)
-        Files().sync_directory(self.path)
+        Files().sync_directory(directory)
 
     def get(self, name: str, file: Path) -> None:
         shutil.copyfile(self.path / name, file)
 
-    def list_files(self) -> list[StoredFile]:
-        if not self.path.exists():
-            return []
-        paths = sorted(self.path.iterdir())
-        return [StoredFile(path.name, path.stat().st_size) for path in paths if path.is_file()]
+    def list_files(self, directory: str = "") -> list[StoredFile]:
+        files = []
+        for entry in self._scan(directory):
+            with suppress(FileNotFoundError):  # An upload may have just renamed its file.
+                if entry.is_file():
+                    name = posixpath.join(directory, entry.name)
+                    files.append(StoredFile(name, entry.stat().st_size))
+        return sorted(files)
 
-    def list_directories(self) -> list[str]:
-        return sorted(path.name for path in self.path.glob("*") if path.is_dir())
+    def list_directories(self, directory: str = "") -> list[str]:
+        return sorted(entry.name for entry in self._scan(directory) if entry.is_dir())
+
+    def _scan(self, directory: str) -> list[os.DirEntry[str]]:
+        try:
+            return list(os.scandir(self.path / directory))
+        except FileNotFoundError:
+            return []
 
     def delete(self, name: str) -> None:
         (self.path / name).unlink(missing_ok=True)
+
+    def delete_if_empty(self, directory: str) -> None:
+        _delete_abandoned_files(self.path / directory)
+        with suppress(OSError):
+            (self.path / directory).rmdir()
+
+
+def _delete_abandoned_files(directory: Path) -> None:
+    for leftover in directory.glob(f"{TEMPORARY_PREFIX}*"):
+        with suppress(OSError):  # For example, another upload has just renamed its file.
+            if time.time() - leftover.stat().st_mtime > ABANDONED_SECONDS:
+                leftover.unlink()
 
 
 class ObjectStore:
@@ -125,20 +146,23 @@ class ObjectStore:
             for chunk in self._store.get(name).stream(min_chunk_size=GET_BYTES):
                 target.write(chunk)
 
-    def list_files(self) -> list[StoredFile]:
-        """List the files directly under this path, without those in subdirectories."""
+    def list_files(self, directory: str = "") -> list[StoredFile]:
+        """List the files directly in a directory, without those in its subdirectories."""
         with _store_errors():
-            objects = self._store.list_with_delimiter()["objects"]
-        return [StoredFile(Path(item["path"]).name, item["size"]) for item in objects]
+            objects = self._store.list_with_delimiter(directory)["objects"]
+        return [StoredFile(item["path"], item["size"]) for item in objects]
 
-    def list_directories(self) -> list[str]:
+    def list_directories(self, directory: str = "") -> list[str]:
         with _store_errors():
-            prefixes = self._store.list_with_delimiter()["common_prefixes"]
+            prefixes = self._store.list_with_delimiter(directory)["common_prefixes"]
         return sorted(Path(prefix).name for prefix in prefixes)
 
     def delete(self, name: str) -> None:
         with _store_errors():
             self._store.delete(name)
+
+    def delete_if_empty(self, directory: str) -> None:
+        """Do nothing, because a directory in an object store disappears with its last file."""
 
 
 Destination = Directory | ObjectStore

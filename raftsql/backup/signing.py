@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import posixpath
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -107,7 +108,7 @@ class ArchiveKey:
 
     def has_signed(self, name: str) -> bool:
         """Return whether a file name is authentic. The caller must still check DIGEST."""
-        match = _SIGNED_NAME.fullmatch(name)
+        match = _SIGNED_NAME.fullmatch(posixpath.basename(name))
         return match is not None and any(
             hmac.compare_digest(_mac(key, match[1] + match[3]), match[2]) for key in self._keys
         )

@@ -19,13 +19,8 @@ from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple, TypeAlias
 
 from raftsql.backup import encryption, files
-from raftsql.backup.archive import (
-    Archive,
-    BaseBackup,
-    PointInTime,
-    Segment,
-    archive_files,
-)
+from raftsql.backup.archive import Archive, BaseBackup, PointInTime, Segment
+from raftsql.backup.listing import all_files, clusters_at
 from raftsql.backup.signing import ArchiveKey
 from raftsql.cli.backup_files import identity_flag
 from raftsql.databases.catalog import Catalog, Entry, decode_catalog
@@ -187,35 +182,35 @@ def archived_databases(root: str) -> list[Entry]:
     return [Entry(match[1], match[2], slot=0) for match in matches if match]
 
 
-def list_clusters(location: str) -> dict[str, _Files]:
-    """Return the files at a location by cluster ID. They are not authenticated."""
-    by_cluster: dict[str, _Files] = {}
-    for file in archive_files(files.destination(location).list_files()):
-        by_cluster.setdefault(file.cluster, []).append(file)
-    return by_cluster
+def list_clusters(location: str) -> list[str]:
+    """Return the IDs of the clusters that have archived to a location."""
+    return clusters_at(files.destination(location))
 
 
 def open_archive(location: str, cluster: str | None, choice: ArchiveChoice) -> OpenArchive:
     """Open the archive at a location. `cluster` may be None if only one cluster has files there."""
     database, database_id = _owner_of(location)
-    by_cluster, cluster = list_clusters(location), cluster or database_id
-    if cluster is None and len(by_cluster) == 1:
-        (cluster,) = by_cluster
-    if cluster in by_cluster:
-        found, key = by_cluster[cluster], None
+    destination = files.destination(location)
+    clusters = clusters_at(destination)
+    cluster = cluster or database_id
+    if cluster is None and len(clusters) == 1:
+        (cluster,) = clusters
+    if cluster in clusters:
+        found = all_files(destination, cluster)
+        key = None
         if not choice.skip_authentication:
             key = _authenticate(found, choice.key_file, database)
         identities = encryption.read_identities(choice.identity_files)
-        archive = Archive(files.destination(location), found, identities)
+        archive = Archive(destination, found, identities)
         return OpenArchive(archive, location, cluster, key)
-    if not by_cluster:
+    if not clusters:
         raise CommandError(f"no archive found at {location}")
     if database_id and cluster == database_id:
         raise CommandError(
-            f"{location} contains only files of another database (ID {min(by_cluster)}); replace"
+            f"{location} contains only files of another database (ID {clusters[0]}); replace"
             " them with a copy of the original files"
         )
-    raise _choice_error(location, by_cluster, cluster)
+    raise _choice_error(location, clusters, cluster)
 
 
 def check_unambiguous(location: str, choice: ArchiveChoice, at_ms: int | None) -> None:
@@ -225,12 +220,15 @@ def check_unambiguous(location: str, choice: ArchiveChoice, at_ms: int | None) -
     expire.
     """
     is_unspecified = isinstance(at_ms, Now) and choice.cluster is None
-    if is_unspecified and len(by_cluster := list_clusters(location)) > 1:
-        raise _choice_error(location, by_cluster, None)
+    if is_unspecified and len(clusters := list_clusters(location)) > 1:
+        raise _choice_error(location, clusters, None)
 
 
-def _choice_error(location: str, by_cluster: dict[str, _Files], wanted: str | None) -> CommandError:
-    listing = "".join(f"\n  {name}  {_time_range(by_cluster[name])}" for name in sorted(by_cluster))
+def _choice_error(location: str, clusters: list[str], wanted: str | None) -> CommandError:
+    destination = files.destination(location)
+    listing = "".join(
+        f"\n  {name}  {_time_range(all_files(destination, name))}" for name in clusters
+    )
     contents = f"no files for cluster {wanted}" if wanted else "several clusters"
     return CommandError(f"{location} contains {contents}; choose one with --cluster:{listing}")
 

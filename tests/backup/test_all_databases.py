@@ -594,7 +594,7 @@ def test_does_not_open_data_that_required_login(old: Old, untouched: AdminCluste
     assert "required a login" in untouched.run("restore", "--all", *earlier).err
 
 
-@pytest.mark.parametrize("pattern", ["*", "*.base", "*.key"])
+@pytest.mark.parametrize("pattern", ["**/raftsql-*", "*.base", "*.key"])
 def test_rejects_incomplete_archive(
     old: Old, untouched: AdminCluster, tmp_path: Path, pattern: str
 ) -> None:

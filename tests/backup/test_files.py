@@ -92,6 +92,21 @@ def test_puts_lists_gets_and_deletes_file(location: Destination, tmp_path: Path)
     assert location.list_files() == []
 
 
+def test_lists_one_directory_at_a_time(location: Destination, tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(b"content")
+    for name in "top", "log/1/first", "log/10/second":
+        location.put(file, name)
+    assert location.list_files() == [("top", 7)]
+    assert location.list_files("log/1") == [("log/1/first", 7)]
+    assert location.list_directories("log") == ["1", "10"]
+    location.delete("log/1/first")
+    for directory in "log/1", "log/10":
+        location.delete_if_empty(directory)
+    assert location.list_directories("log") == ["10"]
+    assert location.list_files("log/1") == []
+
+
 def test_missing_file_raises_os_error(location: Destination, tmp_path: Path) -> None:
     with pytest.raises(OSError, match="missing"):
         location.get("missing.db", tmp_path / "back")

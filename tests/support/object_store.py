@@ -86,12 +86,16 @@ class Handler(BaseHTTPRequestHandler):
 
     def _list_objects(self, bucket: str, prefix: str) -> bytes:
         keys = [path.removeprefix(bucket).lstrip("/") for path in sorted(self.objects)]
+        keys = [key for key in keys if key.startswith(prefix)]
+        nested = {key for key in keys if "/" in key.removeprefix(prefix)}
         items = "".join(
             f"<Contents><Key>{escape(key)}</Key><LastModified>{MODIFIED}</LastModified>"
             f"<Size>{len(self.objects[f'{bucket}/{key}'])}</Size><ETag>tag</ETag></Contents>"
             for key in keys
-            if key.startswith(prefix)
+            if key not in nested
         )
+        for directory in sorted({key[: key.index("/", len(prefix)) + 1] for key in nested}):
+            items += f"<CommonPrefixes><Prefix>{escape(directory)}</Prefix></CommonPrefixes>"
         return (
             f"<ListBucketResult><IsTruncated>false</IsTruncated>{items}</ListBucketResult>".encode()
         )

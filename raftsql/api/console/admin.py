@@ -201,8 +201,9 @@ async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
     since_ms, logged = 0, list[LoggedWrite]()
     try:
         listing = await archiver.list_archive()
-        extent = await run_in_daemon(listing.describe_range)
-        segments = newest_writes(listing, table, last=MAX_WRITES)
+        archive, older = await run_in_daemon(listing.tail)
+        extent = await run_in_daemon(archive.describe_range)
+        segments = newest_writes(archive, table, last=MAX_WRITES, older=older)
         while is_complete and (read := await run_in_daemon(next, segments, None)):
             since_ms, logged = read
             is_complete = monotonic() < deadline

@@ -53,10 +53,6 @@ class ReplicatedLog:
     def last_index(self) -> int:
         return self._node.log.last.index
 
-    def term(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None outside the log."""
-        return self._node.log.term(index)
-
     def contains(self, position: Position) -> bool:
         """Return whether the log has an entry with this index and term."""
         return self._node.log.contains(position)

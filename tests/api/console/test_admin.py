@@ -183,7 +183,7 @@ async def test_encrypted_archive_refers_to_command_line(tmp_path: Path) -> None:
         browser = await node.browser()
         await until(lambda: any(tmp_path.glob("archive/*.base.age")))
         await browser.query("CREATE TABLE t(a)")
-        await until(lambda: any(tmp_path.glob("archive/*.log.age")))
+        await until(lambda: any(tmp_path.glob("archive/**/*.log.age")))
         response = await browser.get("/api/archive")
         assert (response.status, response.kind) == (409, "conflict")
         assert "--identity" in response.json["error"]["message"]
