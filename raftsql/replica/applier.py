@@ -16,9 +16,9 @@ from functools import partial
 from msgspec import Struct
 
 from raftsql.raft.messages import Entry, SnapshotMeta
+from raftsql.replica.checkpoints.rules import Checkpoints
 from raftsql.replica.condition import Limitation
 from raftsql.replica.executor import SerialExecutor
-from raftsql.replica.files.compaction import Checkpoints
 from raftsql.replica.files.install import DatabaseInstaller
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.replica import Replica

@@ -20,7 +20,7 @@ import logging
 import time
 from typing import Final
 
-from raftsql.replica.files.compaction import CheckpointProgress
+from raftsql.replica.checkpoints.rules import Progress
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.maintenance import Periodic
@@ -46,12 +46,10 @@ class LocalReads:
     def __init__(self, shared: SharedDatabase, replica_loop: ReplicaLoop) -> None:
         self._shared = shared
         self._replica_loop = replica_loop
-        self._blocked_restarts = 0
-        """The number of WAL restarts that other processes have blocked during this pause."""
-        self._counted_restarts = 0
-        """The value of `Checkpoints.blocked_restarts` at the last check."""
-        self._blocked_at = CheckpointProgress()
-        """The value of `Checkpoints.blocked_at` at the last check."""
+        self._blocked_at: Progress | None = None
+        """Where the checkpoint was blocked at the last check."""
+        self._excused_repeats = 0
+        """How many of the blocked restarts at that place don't count against other processes."""
         self._own_views: set[ReadView] = set()
         """The node's own read views that are old enough to be blocking the checkpoint."""
         self._timer = Periodic(CHECK_SECONDS, self._check)
@@ -101,18 +99,20 @@ class LocalReads:
         of those views have closed. A busy node always has newer views, which don't matter.
         """
         replica_loop = self._replica_loop
-        checkpoints, views = replica_loop.checkpoints, replica_loop.read_executor.pool.views
-        total, blocked_at = checkpoints.blocked_restarts, checkpoints.blocked_at
-        is_stalled = is_paused and blocked_at == self._blocked_at
-        if not is_stalled or blocked_at.is_complete:
+        blockage = replica_loop.checkpoints.blockage
+        if blockage is None or not is_paused:
+            self._blocked_at = None
+            return
+        views = replica_loop.read_executor.pool.views
+        is_stalled = blockage.progress == self._blocked_at
+        self._blocked_at = blockage.progress
+        if not is_stalled or blockage.progress.is_complete:
             self._own_views = views
-        if not is_stalled:
-            self._blocked_restarts = 0
-        elif self._own_views.isdisjoint(views):
-            self._blocked_restarts += total - self._counted_restarts
-        self._counted_restarts, self._blocked_at = total, blocked_at
-        if self._blocked_restarts >= MAX_BLOCKED_RESTARTS and not replica_loop.replica.suspended:
-            self._blocked_restarts = 0
+        if not (is_stalled and self._own_views.isdisjoint(views)):
+            self._excused_repeats = blockage.repeats
+        is_stuck = blockage.repeats - self._excused_repeats >= MAX_BLOCKED_RESTARTS
+        if is_stuck and not replica_loop.replica.suspended:
+            self._blocked_at = None
             replica_loop.database.submit(replica_loop.installer.evict_readers, _log, short=False)
 
 

@@ -25,6 +25,7 @@ from typing import Final
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Interrupted
+from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.files.vacuum import vacuum
 from raftsql.raft.config import Config
 from raftsql.raft.follower import LogLost
@@ -40,9 +41,12 @@ from raftsql.raft.messages import (
 )
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.applier import Applier
+from raftsql.replica.checkpoints.jobs import CheckpointJobs
+from raftsql.replica.checkpoints.rules import Phase, Sample
+from raftsql.replica.checkpoints.runner import CheckpointRunner
 from raftsql.replica.cluster_clock import ClusterClock
 from raftsql.replica.executor import SerialExecutor
-from raftsql.replica.files.compaction import Checkpoints, LogCompaction
+from raftsql.replica.files.compaction import LogCompaction
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
 from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot
 from raftsql.replica.files.own_work import OwnWorkMeter
@@ -51,7 +55,6 @@ from raftsql.replica.journal_writer import JournalWriter
 from raftsql.replica.maintenance import Periodic, WriteSessionExpiry
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.reads.read_executor import ReadExecutor
-from raftsql.replica.reads.wal_gap import WalGap
 from raftsql.replica.reads.watches import Watches
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.repair.runner import RepairRunner
@@ -138,13 +141,26 @@ class ReplicaLoop:
             stores, node, self._journal, self.node_metrics, replica.saved
         )
         self.watches = Watches(stores, replica, slices, self.read_failed)
-        self.checkpoints = Checkpoints(stores, database, self.fail)
-        self._wal_gap = WalGap(self.read_executor.pool, self.checkpoints)
-        self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
+        self.checkpoint_runner = CheckpointRunner(
+            CheckpointJobs(stores.database, lambda: stores.machine, Disk()),
+            database,
+            self.read_executor.pool,
+            now_ms=now_ms,
+            fail=self.fail,
+        )
+        self.checkpoints = self.checkpoint_runner.checkpoints
+        self.log_compaction = LogCompaction(
+            node, stores.journal, self._journal, self.checkpoint_runner
+        )
         self.installer = DatabaseInstaller(
-            stores, node, replica.condition, database, self.checkpoints,
-            fetch=self._fetch_restore, fail=self.fail,
-        )  # fmt: skip
+            stores,
+            node,
+            replica.condition,
+            database,
+            self.checkpoint_runner.jobs,
+            fetch=self._fetch_restore,
+            fail=self.fail,
+        )
         self.applier = Applier(
             replica,
             database,
@@ -307,7 +323,7 @@ class ReplicaLoop:
 
     def vacuum(self) -> Failed | None:
         if (failed := vacuum(self.machine)) is None:
-            self.checkpoints.empty_wal()  # The file shrinks only now.
+            self.checkpoint_runner.empty_wal()  # The file shrinks only now.
         return failed
 
     def role_changed(self, change: RoleChange) -> None:
@@ -321,26 +337,35 @@ class ReplicaLoop:
 
     def _sweep(self) -> None:
         self.disk_space.refresh()
+        file_bytes = wal_file_bytes(self.stores.database)
         work = self._own_work.sample(
             is_writing=not self.database.is_idle,
-            is_checkpointing=not self.checkpoints.is_idle,
+            is_checkpointing=self.checkpoints.phase is not Phase.IDLE,
             has_jobs=not self.installer.jobs.is_idle,
-            wal_bytes=wal_file_bytes(self.stores.database),
+            wal_bytes=file_bytes,
             committed_bytes=self.machine.wal_bytes,
-            unsynced_bytes=self.checkpoints.unsynced_bytes,
+            unsynced_bytes=file_bytes - self.checkpoints.synced_bytes,
         )
         self.replica.expire(work=work)
         self.repair.read_ahead()
         self.read_executor.expire()
         self.watches.expire(self.node.now)
-        self._wal_gap.check(self.machine.wal_bytes, now_ms())
         if not self.replica.suspended:
             self.machine.enforce_limits()
-            self.checkpoints.check()
+        self.checkpoints.tick(self._sample_wal(file_bytes), now_ms())
         self.applier.log_if_slow()
         if self._watchdog.check(self.machine.interrupter):
             self._request_restart()
         self.wake()
+
+    def _sample_wal(self, file_bytes: int) -> Sample:
+        return Sample(
+            wal_bytes=self.machine.wal_bytes,
+            file_bytes=file_bytes,
+            is_writing=not self.database.is_idle,
+            in_transaction=self.machine.in_transaction,
+            is_suspended=bool(self.replica.suspended),
+        )
 
     def _log_disk_state(self) -> None:
         is_sick = self.node.disk.is_slow or self.node.disk.is_hung
@@ -413,7 +438,7 @@ class ReplicaLoop:
     async def close(self) -> None:
         if self._tick_timer is not None:
             self._tick_timer.cancel()
-        for part in (self.checkpoints, self.installer, self.repair_runner):
+        for part in (self.checkpoint_runner, self.installer, self.repair_runner):
             part.stop()
         if self.failure is None:
             self._reject_requests()
@@ -426,6 +451,6 @@ class ReplicaLoop:
             self.stores.shared.close()
         if self.failure is None and not self.writer_is_stuck:
             self.stores.machine.close()
-            self.checkpoints.release_file()
+            self.checkpoint_runner.jobs.release_file()
             self.stores.journal.close()
         self.stores.datadir.close()

@@ -73,7 +73,9 @@ CONSTANTS = {
         "raftsql.replica.reads.worker_pool.MAX_HELD"
     ),
     "Workers with open snapshots": "raftsql.replica.reads.worker_pool.MAX_WORKERS",
-    "WAL growth caused by overlapping snapshots": "raftsql.replica.reads.wal_gap.MAX_WASTED_BYTES",
+    "WAL growth caused by overlapping snapshots": (
+        "raftsql.replica.checkpoints.rules.MAX_WASTED_BYTES"
+    ),
     "Partly fetched results per transaction": "raftsql.replica.reads.worker_pool.MAX_CURSORS",
     "Memory of partly fetched results": "raftsql.replica.reads.worker_pool.SMALL_WORKER_BYTES",
     "Size of the recorded changes of one transaction": "raftsql.engine.changes.MAX_ENTRY_BYTES",

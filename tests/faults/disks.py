@@ -134,7 +134,7 @@ def install(knobs: Knobs, undo_path: Path) -> None:
 
 
 def _install_wal_restarts(knobs: Knobs) -> None:
-    from raftsql.replica.files.compaction import Compactor
+    from raftsql.replica.checkpoints.compactor import Compactor
 
     restart_wal = Compactor.restart_wal
 

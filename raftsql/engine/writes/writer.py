@@ -109,8 +109,7 @@ class Writer:
         self.interrupter = Interrupter()
         self.wal_bytes = 0
         """The size of the WAL in bytes, as of the last commit."""
-        self.largest_commit_bytes = 0
-        """The most that one commit has added to the WAL, since a checkpoint reset this figure."""
+        self._largest_commit_bytes = 0
         self.wait_for_lock: Callable[[int], bool] = lambda tries: False
         """The busy handler. SQLite calls the handler while another process has locked the database.
         The handler receives the number of failed attempts, and returns whether to try again."""
@@ -147,7 +146,7 @@ class Writer:
         self.access = system_tables.access(self.connection)
         self.statements.compiler.set_access(self.access)
         # A restored file keeps its original page size.
-        self.wal_page_bytes: int = self.connection.pragma("page_size") + WAL_HEADER_BYTES
+        self._wal_page_bytes: int = self.connection.pragma("page_size") + WAL_HEADER_BYTES
         self.connection.set_wal_hook(self._count_wal)
         self.settings = UNSET
         """The current settings, without the user ID."""
@@ -166,12 +165,22 @@ class Writer:
         return self.wait_for_lock(tries)
 
     def _count_wal(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
-        size = pages * self.wal_page_bytes
+        size = pages * self._wal_page_bytes
         added = size - self.wal_bytes if size > self.wal_bytes else size  # After a WAL restart.
-        if added > self.largest_commit_bytes:
-            self.largest_commit_bytes = added
+        if added > self._largest_commit_bytes:
+            self._largest_commit_bytes = added
         self.wal_bytes = size
         return apsw.SQLITE_OK
+
+    def take_largest_commit(self) -> int:
+        """Return the most bytes that one commit has added to the WAL since the previous call."""
+        largest = self._largest_commit_bytes
+        self._largest_commit_bytes = 0
+        return largest
+
+    def wal_restarted(self) -> None:
+        """Note that a checkpoint has emptied the WAL."""
+        self.wal_bytes = 0
 
     def reconnect(self) -> None:
         """Close and reopen the writer connection, which rolls back an open transaction.

@@ -26,10 +26,10 @@ from raftsql.engine.files.snapshot import Disk, copy
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry, Position, SnapshotMeta
 from raftsql.raft.node import Node
+from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.condition import Condition, Limitation
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.background_jobs import BackgroundJobs, Checksums
-from raftsql.replica.files.compaction import Checkpoints
 from raftsql.replica.files.database_file import open_machine, replace_wal_index
 from raftsql.replica.files.file_store import (
     SNAPSHOT_UNUSED_SECONDS,
@@ -83,7 +83,7 @@ class DatabaseInstaller:
         node: Node,
         condition: Condition,
         database: SerialExecutor,
-        checkpoints: Checkpoints,
+        checkpoints: CheckpointJobs,
         *,
         fetch: Callable[[Restore, int], Awaitable[FetchedSnapshot | None]],
         fail: Callable[[BaseException], None],

@@ -96,11 +96,11 @@ class ReplicatedLog:
         compacting = self._compaction.compact()
         if compacting is None:
             raise RequestError(ErrorCode.OVERLOADED, "log compaction is already in progress")
-        durable = await compacting
-        if durable is None:
+        copied = await compacting
+        if copied is None:
             raise RequestError(
                 ErrorCode.OVERLOADED,
                 "cannot compact the log while the database is locked or being replaced, or memory"
                 " is short; try again later",
             )
-        return durable
+        return copied.durable

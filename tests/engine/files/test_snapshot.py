@@ -14,7 +14,7 @@ from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import Position, SnapshotMeta
-from raftsql.replica.files.compaction import Compactor
+from raftsql.replica.checkpoints.compactor import Compactor
 from tests.support.engine import Harness, store_position
 from tests.support.snapshots import digest, take_snapshot, validate_snapshot
 

@@ -16,8 +16,9 @@ import pytest
 
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.replica.checkpoints.compactor import Compactor
+from raftsql.replica.checkpoints.rules import SYNC_BYTES, Phase, Progress, reason_to_wait
 from raftsql.replica.files import writeback
-from raftsql.replica.files.compaction import SYNC_BYTES, Compactor, needs_another_round
 from raftsql.replica.files.writeback import STEP_BYTES
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
@@ -116,15 +117,15 @@ async def test_writer_does_not_copy_large_write_that_a_checkpoint_has_waited_for
 ) -> None:
     async with running(tmp_path / "d") as node:
         loop, checkpoints = node.replica_loop, node.replica_loop.checkpoints
-        checkpoints._held_until = inf  # The checkpoint must find an open transaction.
+        checkpoints._retry_at_ms = inf  # The checkpoint must find an open transaction.
         await node.write("CREATE TABLE t AS SELECT zeroblob(5000000) AS x")
         transaction = loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE)
         inserted, committed = FutureResponder(), FutureResponder()
         transaction.execute(TransactionRequest([Statement(LARGE_WRITE)], inserted))
         loop.wake()
         await inserted.future
-        checkpoints._held_until = 0.0
-        await until(lambda: checkpoints._awaits_apply and not checkpoints._busy)
+        checkpoints._retry_at_ms = 0
+        await until(lambda: checkpoints.awaits_apply and checkpoints.phase is Phase.IDLE)
         transaction.commit(Write(CommandKind.WRITE, b"", committed))
         loop.wake()
         await committed.future
@@ -137,7 +138,9 @@ def test_rounds_end_if_writes_outpace_the_disk(commit: int) -> None:
     copied = wal = 20 * MB
     for _ in range(5):
         wal += copied
-        if not needs_another_round(left=copied, copied=copied, largest_commit=commit, wal=wal):
+        if not reason_to_wait(
+            Progress(), left=copied, copied=copied, largest_commit=commit, wal=wal
+        ):
             return
     pytest.fail("the WAL keeps growing")
 
@@ -171,7 +174,7 @@ async def test_queued_checkpoint_does_not_retry_failed_writeback(
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         on_write_back(monkeypatch, fail_once)
-        queued = [node.replica_loop.checkpoints.make_durable() for _ in range(2)]
+        queued = [node.replica_loop.checkpoint_runner.make_durable() for _ in range(2)]
         first, second = await asyncio.gather(*queued, return_exceptions=True)
     assert isinstance(first, StateMachineStopped)
     assert second is None
@@ -188,7 +191,7 @@ async def test_node_keeps_its_file_lock_when_it_reconnects(tmp_path: Path) -> No
         for reconnect in loop.installer.evict_readers, loop.installer.reopen_database:
             await loop.database.run(reconnect)
             await node.write("CREATE TABLE IF NOT EXISTS t (x)")
-            assert await loop.checkpoints.make_durable() is not None
+            assert await loop.checkpoint_runner.make_durable() is not None
             assert is_locked(loop.stores.database)
 
 

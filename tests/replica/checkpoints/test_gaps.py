@@ -9,55 +9,34 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.apply import StateMachine
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.replica.files.compaction import Compactor
-from raftsql.replica.reads import wal_gap
-from raftsql.replica.reads.wal_gap import WalGap
+from raftsql.replica.checkpoints import rules
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import ErrorCode
-from tests.support.readers import Outcome, Readers, Rejected
+from tests.support.checkpoints import PAGE_BYTES, CheckpointedNode
+from tests.support.readers import Outcome, Rejected
 
-PAGE_BYTES = 4096
+COMMIT_BYTES = 2 * PAGE_BYTES
 
-MAX_WASTED_PAGES = 50
+MAX_WASTED_COMMITS = 50
 
 
-class Node:
-    """Writes one page and tries to restart the WAL in each step of 100 ms."""
+class Node(CheckpointedNode):
+    """Commits once and tries to restart the WAL in each step of 100 ms."""
 
-    def __init__(self, path: Path) -> None:
-        StateMachine.open(path).close()
-        self.writer = open_connection(path, ConnectionKind.SERVICE)
-        self.writer.execute("CREATE TABLE t(n); INSERT INTO t VALUES (0)")
-        self.writer.set_wal_hook(self._count_pages)
-        self.compactor, self.readers = Compactor(path, Disk()), Readers(path)
-        self.gap = WalGap(self.readers.pool, self)
-        self.now_ms = self.pages = self.most_pages = self.blocked_restarts = self.copied_bytes = 0
-
-    def _count_pages(self, _connection: object, _name: str, pages: int) -> int:
-        self.pages, self.most_pages = pages, max(pages, self.most_pages)
-        return 0
-
-    def retry_now(self) -> None:
-        pass
+    largest_wal = 0
 
     def begin(self) -> Read:
         read = Read("SELECT n FROM t", None, Outcome(), hold=lambda view: view)
         self.readers.pool.submit(read)
         return read
 
-    def step(self) -> None:
-        self.writer.execute("UPDATE t SET n = n + 1")
-        self.compactor.compact()
-        if self.compactor.restart_wal():
-            self.pages = 0
-        else:
-            self.blocked_restarts += 1
-            self.copied_bytes = self.compactor.progress.copied_pages * PAGE_BYTES
-        self.now_ms += 100
-        self.gap.check(self.pages * PAGE_BYTES, self.now_ms)
+    def step(self, pages: int = 0) -> None:
+        self.begin_write(pages)
+        self.commit()
+        self.largest_wal = max(self.largest_wal, self.machine.wal_bytes)
+        self.tick()
 
     def end(self, first: Read) -> bool:
         """End a transaction, and return whether it still had its read view."""
@@ -72,39 +51,41 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    monkeypatch.setattr(wal_gap, "MAX_WASTED_BYTES", MAX_WASTED_PAGES * PAGE_BYTES)
-    node = Node(tmp_path / "database")
-    with closing(node.writer), closing(node.compactor), closing(node.readers):
+    monkeypatch.setattr(rules, "MAX_WASTED_BYTES", MAX_WASTED_COMMITS * COMMIT_BYTES)
+    monkeypatch.setattr(rules, "MAX_WAL_BYTES", 0)
+    monkeypatch.setattr(rules, "RETRY_MS", 0)
+    with closing(Node(tmp_path / "database", Disk())) as node:
+        node.tick()
         yield node
 
 
 @pytest.mark.parametrize(("steps", "all_survive"), [(3, True), (10, False)])
 def test_overlapping_views_do_not_grow_wal(node: Node, steps: int, all_survive: bool) -> None:
     open_, survived = deque[Read](), []
-    for _ in range(5 * MAX_WASTED_PAGES):
+    for _ in range(5 * MAX_WASTED_COMMITS):
         open_.append(node.begin())
         node.step()
         if len(open_) >= steps:
             survived.append(node.end(open_.popleft()))
-    assert MAX_WASTED_PAGES < node.most_pages < 2 * MAX_WASTED_PAGES
+    assert MAX_WASTED_COMMITS < node.largest_wal / COMMIT_BYTES < 2 * MAX_WASTED_COMMITS
     assert all(survived) is all_survive
 
 
 def test_one_long_view_is_kept(node: Node) -> None:
-    for _ in range(2 * MAX_WASTED_PAGES):  # A large write, which the first checkpoint copies.
-        node.writer.execute("UPDATE t SET n = n + 1")
+    node.begin_write(4 * MAX_WASTED_COMMITS)  # The first checkpoint copies this large write.
+    node.commit()
     export = node.begin()
-    for _ in range(2 * MAX_WASTED_PAGES):
+    for _ in range(2 * MAX_WASTED_COMMITS):
         node.step()
     assert node.end(export)
 
 
 def test_long_view_is_kept_when_an_older_one_ends(node: Node) -> None:
     older = node.begin()
-    for _ in range(2 * MAX_WASTED_PAGES):
+    for _ in range(2 * MAX_WASTED_COMMITS):
         node.step()
     newer = node.begin()
-    for _ in range(MAX_WASTED_PAGES):
+    for _ in range(MAX_WASTED_COMMITS):
         node.step()
     assert node.end(older)
     for _ in range(20):
@@ -113,8 +94,8 @@ def test_long_view_is_kept_when_an_older_one_ends(node: Node) -> None:
 
 
 def test_gap_ends_although_a_backup_prevents_the_restart(node: Node) -> None:
-    with closing(open_connection(Path(node.writer.filename), ConnectionKind.READER)) as backup:
-        for _ in range(2 * MAX_WASTED_PAGES):
+    with closing(open_connection(node.path, ConnectionKind.READER)) as backup:
+        for _ in range(2 * MAX_WASTED_COMMITS):
             backup.execute("BEGIN; SELECT * FROM t").fetchall()
             node.step()
             if (held_back := node.begin()).reply.value is None:
@@ -122,6 +103,6 @@ def test_gap_ends_although_a_backup_prevents_the_restart(node: Node) -> None:
             node.end(held_back)
             backup.execute("COMMIT")
         assert held_back.reply.value is None, "a gap has begun"
-        for _ in range(wal_gap.MAX_GAP_MS // 100):
+        for _ in range(rules.MAX_GAP_MS // 100):
             node.step()
         assert held_back.reply.value is not None

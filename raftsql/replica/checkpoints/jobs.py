@@ -1,0 +1,124 @@
+"""The blocking work of checkpoints. Each job returns a result for the state machine in `rules`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import StateMachineStopped
+from raftsql.engine.files.snapshot import Disk
+from raftsql.replica.checkpoints.compactor import Compactor
+from raftsql.replica.checkpoints.rules import Copied, Restart, Synced, reason_to_wait
+from raftsql.replica.files.writeback import Writeback
+
+T = TypeVar("T")
+
+
+class CheckpointJobs:
+    """Lets one thread at a time work on the database's files.
+
+    A disk error raises StateMachineStopped. The event loop learns of it only later, and a queued
+    job must not retry a failed fsync. All later jobs therefore return None, as they do while the
+    database is being replaced.
+    """
+
+    def __init__(self, path: Path, machine: Callable[[], StateMachine], disk: Disk) -> None:
+        """Open the database. `machine` returns its current state machine."""
+        self._path = path
+        self._machine = machine
+        self._disk = disk
+        self._lock = threading.Lock()
+        self._compactor: Compactor | None = None
+        """The checkpointing connection, or None while the database is being replaced.
+
+        This connection keeps the shared file lock even when a repair has closed all other
+        connections (see `database_file`).
+        """
+        self._has_failed = False
+        self._writeback = Writeback(path)
+        self.database_opened()
+
+    def sync(self) -> Synced | None:
+        """Sync the WAL."""
+        return self._exclusively(self._sync)
+
+    def copy(self) -> Copied | None:
+        """Run one round. Return None if it is postponed (see `Compactor.compact`)."""
+        return self._exclusively(self._copy)
+
+    def restart(self) -> Restart | None:
+        """Try to restart the WAL. Call this in the writer thread, which never waits for a round."""
+        return self._exclusively(self._restart, wait=False)
+
+    def _exclusively(self, job: Callable[[Compactor], T], *, wait: bool = True) -> T | None:
+        if not self._lock.acquire(blocking=wait):
+            return None
+        try:
+            return None if self._compactor is None or self._has_failed else job(self._compactor)
+        except StateMachineStopped:
+            self._has_failed = True
+            raise
+        finally:
+            self._lock.release()
+
+    def _sync(self, compactor: Compactor) -> Synced | None:
+        size = self._machine().wal_bytes
+        self._writeback.write_wal()
+        if self._writeback.is_cancelled:
+            return None
+        compactor.sync()
+        return Synced(size)
+
+    def _copy(self, compactor: Compactor) -> Copied | None:
+        size = self._machine().wal_bytes
+        self._writeback.write_wal()
+        if self._writeback.is_cancelled or (durable := compactor.compact()) is None:
+            return None
+        # SQLite syncs the database file only if no write has committed during the round. Without
+        # the writeback, all copied pages would be left for the writer thread's fsync.
+        self._writeback.write_database(compactor.copied_bytes)
+        return Copied(size, compactor.progress, durable)
+
+    def _restart(self, compactor: Compactor) -> Restart | None:
+        machine = self._machine()
+        if machine.is_stopped:
+            return None  # A repair has begun since the round.
+        if machine.in_transaction:
+            return Restart.IN_TRANSACTION
+        reason = reason_to_wait(
+            compactor.progress,
+            left=compactor.left_bytes(),
+            copied=compactor.copied_bytes,
+            largest_commit=machine.take_largest_commit(),
+            wal=machine.wal_bytes,
+        )
+        if reason is not None:
+            return reason
+        if not compactor.restart_wal():
+            return Restart.BLOCKED
+        machine.wal_restarted()
+        return Restart.DONE
+
+    # Replacing the database.
+
+    def close_database(self) -> None:
+        """Cut the running job short, and close the connection until `database_opened` is called."""
+        self._writeback.is_cancelled = True
+        with self._lock:
+            if self._compactor is not None:
+                self._compactor.close()
+                self._compactor = None
+
+    def release_file(self) -> None:
+        """Close the last descriptor of the database file. All connections must be closed."""
+        self._writeback.close()
+
+    def database_opened(self) -> None:
+        """Resume with the new database file."""
+        with self._lock:
+            self._compactor = Compactor(self._path, self._disk, vfs=self._machine().vfs)
+            self._writeback.resume()
+            self._has_failed = False

@@ -1,0 +1,303 @@
+"""Decides when to sync, copy and restart the WAL. This module does no I/O.
+
+Only the event loop advances `Checkpoints`. It starts one job at a time, and gets a result back:
+
+    SYNCING <--> IDLE --> COPYING --> RESTARTING --> IDLE
+
+The WAL can restart only after a checkpoint that no write has overtaken, so the writer thread must
+finish each checkpoint. The checkpoint thread leaves it as little as possible: it works in rounds,
+each of which copies what was committed during the previous one.
+
+The restart also needs a moment without read views. On a busy node, that moment may never come,
+although each view is short. The WAL then consists of a part that the oldest view still needs, and a
+*wasted* part that was copied while the restart was blocked. Once the wasted part is large, the node
+makes a *gap*: new read views wait, the open ones get a moment to finish, and the rest are closed.
+One long read view wastes nothing, because no checkpoint gets past it.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, NamedTuple, Protocol, assert_never
+
+from raftsql.raft.messages import Position
+
+log = logging.getLogger("raftsql.replica")
+
+SYNC_BYTES: Final = 1 << 20
+"""WAL growth in bytes after which the WAL is synced. The writer thread may copy as much."""
+
+MAX_WAL_BYTES: Final = 4 << 20
+"""WAL size in bytes above which the WAL is checkpointed and restarted."""
+
+MAX_WAL_FILE_BYTES: Final = 16 << 20
+"""WAL file size in bytes above which the file is truncated when the WAL restarts."""
+
+RETRY_MS: Final = 1_000
+"""Delay before the next round, after the WAL could not restart."""
+
+MAX_WASTED_BYTES: Final = 512 << 20
+"""Size of the WAL's wasted part above which the node makes a gap."""
+
+WASTE_RATIO: Final = 4
+"""The wasted part must also be this many times the needed part, so that a gap spares a long read
+view until closing it gains much more than it loses."""
+
+FINISH_MS: Final = 500
+"""Time that open read views get to finish in a gap."""
+
+MAX_GAP_MS: Final = 1_500
+"""Maximum time for which new read views wait. A backup or a long write can prevent the restart."""
+
+
+class Phase(Enum):
+    IDLE = auto()
+    SYNCING = auto()
+    """The checkpoint thread syncs the WAL, so that a later round has less to write."""
+    COPYING = auto()
+    """The checkpoint thread runs a round."""
+    RESTARTING = auto()
+    """The attempt to restart the WAL is in the writer thread, or in its queue."""
+
+
+class Progress(NamedTuple):
+    """How much of the WAL is copied. The oldest read view limits this amount."""
+
+    copied_bytes: int = 0
+    is_complete: bool = True
+
+
+class Synced(NamedTuple):
+    """The result of a sync."""
+
+    wal_bytes: int
+
+
+class Copied(NamedTuple):
+    """The result of a round, which has also synced `wal_bytes` of the WAL."""
+
+    wal_bytes: int
+    progress: Progress
+    durable: Position
+
+
+class Restart(Enum):
+    """The result of an attempt to restart the WAL."""
+
+    DONE = auto()
+    NEEDS_ROUND = auto()
+    """Too much is left to copy for the writer thread."""
+    IN_TRANSACTION = auto()
+    """The leader has uncommitted work."""
+    BLOCKED = auto()
+    """A read view is in the way."""
+
+
+Result = Synced | Copied | Restart | None
+"""The result of a job. It is None if the job could not run, and must be repeated later."""
+
+
+class Sample(NamedTuple):
+    """The facts that the event loop observes at regular intervals."""
+
+    wal_bytes: int = 0
+    """The committed part of the WAL."""
+    file_bytes: int = 0
+    """The size of the WAL file, including pages that are uncommitted or rolled back."""
+    is_writing: bool = False
+    """Whether the writer thread has a job."""
+    in_transaction: bool = False
+    is_suspended: bool = False
+    """Whether the database is unusable, for example during a repair."""
+
+
+class Threads(Protocol):
+    def start(self, phase: Phase) -> None:
+        """Start the job of `phase`, and later pass its result to `Checkpoints.finished`."""
+
+
+class ReadViews(Protocol):
+    """The clients' read views. `WorkerPool` documents the methods."""
+
+    def pause(self) -> None: ...
+
+    def resume(self) -> None: ...
+
+    def evict(self, reason: str) -> int: ...
+
+
+@dataclass
+class Blockage:
+    """The restarts of the current WAL that read views have prevented."""
+
+    first_bytes: int
+    """The WAL's size at the first attempt."""
+    progress: Progress
+    """The progress at the latest attempt."""
+    repeats: int = 0
+    """The number of attempts since the one that first stopped at `progress`."""
+    copied_at_gap: int = 0
+    """The copied bytes when the last gap began. Only progress justifies another gap."""
+
+
+class Checkpoints:
+    """The state machine. Its inputs are `tick`, `apply_submitted`, `finished` and `record`."""
+
+    def __init__(self, threads: Threads, views: ReadViews) -> None:
+        self._threads = threads
+        self._views = views
+        self.phase = Phase.IDLE
+        self.blockage: Blockage | None = None
+        self.gap_began_ms: int | None = None
+        self.awaits_apply = False
+        """Whether to try the restart again as soon as the leader's transaction is applied."""
+        self.next_commit_syncs = True
+        """Whether the next commit may begin a new WAL, and wait for the disk to sync its header."""
+        self.due_since_ms: int | None = None
+        """Since when a sync or a round has been due without one succeeding, or None."""
+        self.restarts = 0
+        self.synced_bytes = 0
+        self._sample = Sample()
+        self._progress = Progress()
+        self._retry_at_ms = 0
+
+    def tick(self, sample: Sample, now_ms: int) -> None:
+        """Advance a gap, and start the job that is due. Call this periodically."""
+        if sample.wal_bytes < self._sample.wal_bytes:
+            self._unblock()  # SQLite has restarted the WAL by itself, or the database is new.
+        self._sample = sample
+        self.synced_bytes = min(self.synced_bytes, sample.wal_bytes)
+        if self.gap_began_ms is not None:
+            self._continue_gap(now_ms - self.gap_began_ms)
+        if self.phase is Phase.RESTARTING and not sample.is_writing:
+            self._enter(Phase.IDLE)  # A repair has dropped the writer thread's jobs.
+        if self.phase is Phase.IDLE:
+            due = self._due_phase(now_ms)
+            if due is Phase.IDLE:
+                self.due_since_ms = None
+            elif self.due_since_ms is None:
+                self.due_since_ms = now_ms
+            self._enter(due)
+
+    def apply_submitted(self) -> None:
+        """Note an apply job. No transaction is open directly behind it in the writer's queue."""
+        self.next_commit_syncs = False
+        if self.awaits_apply and self.phase is Phase.IDLE:
+            self._enter(Phase.RESTARTING)
+
+    def finished(self, result: Result, now_ms: int) -> None:
+        """End the current phase with the result of its job."""
+        self.record(result, now_ms)
+        self._enter(Phase.RESTARTING if isinstance(result, Copied) else Phase.IDLE)
+
+    def record(self, result: Result, now_ms: int) -> None:
+        """Note the effect of a job. Log compaction and `VACUUM` run jobs outside the phases."""
+        match result:
+            case None:
+                pass
+            case Synced():
+                self.synced_bytes = result.wal_bytes
+                self.due_since_ms = None
+            case Copied():
+                self.synced_bytes = result.wal_bytes
+                self.due_since_ms = None
+                self._progress = result.progress
+                self.next_commit_syncs |= result.progress.is_complete
+            case Restart.DONE:
+                self.restarts += 1
+                self.synced_bytes = 0
+                self.next_commit_syncs = True
+                self._retry_at_ms = now_ms
+                self._unblock()
+            case Restart.NEEDS_ROUND:
+                self._retry_at_ms = now_ms
+            case Restart.IN_TRANSACTION:
+                self._retry_at_ms = now_ms + RETRY_MS
+                self.awaits_apply = True
+            case Restart.BLOCKED:
+                self._retry_at_ms = now_ms + RETRY_MS
+                self._blocked(now_ms)
+            case _:
+                assert_never(result)
+
+    def _due_phase(self, now_ms: int) -> Phase:
+        sample = self._sample
+        if sample.is_suspended:
+            return Phase.IDLE
+        is_quiet = not (sample.is_writing or sample.in_transaction)
+        has_rolled_back_pages = is_quiet and sample.file_bytes > MAX_WAL_FILE_BYTES
+        may_copy = now_ms >= self._retry_at_ms or self.gap_began_ms is not None
+        if may_copy and (sample.wal_bytes > MAX_WAL_BYTES or has_rolled_back_pages):
+            return Phase.COPYING
+        return Phase.SYNCING if sample.wal_bytes - self.synced_bytes > SYNC_BYTES else Phase.IDLE
+
+    def _enter(self, phase: Phase) -> None:
+        self.phase = phase
+        if phase is Phase.RESTARTING:
+            self.awaits_apply = False
+        if phase is not Phase.IDLE:
+            self._threads.start(phase)
+
+    # Read views that are in the way.
+
+    def _blocked(self, now_ms: int) -> None:
+        blockage = self.blockage
+        if blockage is None:
+            blockage = self.blockage = Blockage(self._sample.wal_bytes, self._progress)
+        else:
+            blockage.repeats = blockage.repeats + 1 if blockage.progress == self._progress else 0
+            blockage.progress = self._progress
+        if self.gap_began_ms is None and self._needs_gap(blockage):
+            blockage.copied_at_gap = blockage.progress.copied_bytes
+            self.gap_began_ms = now_ms
+            self._views.pause()
+
+    def _needs_gap(self, blockage: Blockage) -> bool:
+        copied = blockage.progress.copied_bytes
+        wasted = copied - blockage.first_bytes
+        needed = self._sample.wal_bytes - copied
+        is_wasteful = wasted > max(MAX_WASTED_BYTES, WASTE_RATIO * needed)
+        return is_wasteful and copied > blockage.copied_at_gap
+
+    def _continue_gap(self, elapsed_ms: int) -> None:
+        if elapsed_ms >= MAX_GAP_MS:
+            self._end_gap()
+        elif elapsed_ms >= FINISH_MS:
+            size = self._sample.wal_bytes >> 20
+            reason = f"overlapping reads have let the WAL grow to {size} MiB"
+            if closed := self._views.evict(reason):
+                log.warning("closed %d read snapshots, because %s", closed, reason)
+
+    def _end_gap(self) -> None:
+        self.gap_began_ms = None
+        self._views.resume()
+
+    def _unblock(self) -> None:
+        self.blockage = None
+        if self.gap_began_ms is not None:
+            self._end_gap()
+
+
+def reason_to_wait(
+    progress: Progress, *, left: int, copied: int, largest_commit: int, wal: int
+) -> Restart | None:
+    """Return why the writer thread should not finish a checkpoint now, or None if it should.
+
+    If the writes keep outpacing the disk, further rounds would only let the WAL grow. The writer
+    thread then takes over, which holds the writes back. One large write is no such trend.
+
+    Args:
+        progress: The progress after the latest round.
+        left: The bytes that remain to be copied.
+        copied: The bytes that the latest round has copied.
+        largest_commit: The size of the largest commit since the previous decision.
+        wal: The size of the WAL.
+    """
+    # The read view may have ended since the round, and the writer must not copy all it held.
+    if not progress.is_complete and left > MAX_WAL_BYTES:
+        return Restart.BLOCKED
+    if left > SYNC_BYTES and (left < 0.9 * copied or largest_commit > wal / 4):
+        return Restart.NEEDS_ROUND
+    return None
