@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import apsw
 
@@ -87,8 +87,8 @@ class PowerDisk(Disk):
     def __init__(self, vfs: PowerVFS) -> None:
         self._vfs = vfs
 
-    def sync_file(self, path: Path) -> None:
-        self._vfs.sync(path.name)
+    def sync_open_file(self, file: BinaryIO) -> None:
+        self._vfs.sync(Path(file.name).name)
 
 
 def _write(image: bytearray, offset: int, data: Any) -> None:

@@ -17,7 +17,7 @@ import struct
 import threading
 import time
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import apsw
 
@@ -204,16 +204,16 @@ def _install_syncs(knobs: Knobs, undo: UndoLog) -> None:
     """Patch the syncs of database files that bypass SQLite's VFS."""
     from raftsql.engine.files.snapshot import Disk
 
-    original = Disk.sync_file
+    original = Disk.sync_open_file
 
-    def sync_file(self: Disk, path: Path) -> None:
-        inode = path.stat().st_ino
+    def sync_open_file(self: Disk, file: BinaryIO) -> None:
+        inode = os.fstat(file.fileno()).st_ino
         marker = undo.marker(inode)
         _inject_sync_faults(knobs)
-        original(self, path)
+        original(self, file)
         undo.synced(inode, marker)
 
-    Disk.sync_file = sync_file  # type: ignore[method-assign]
+    Disk.sync_open_file = sync_open_file  # type: ignore[method-assign]
 
 
 class _FaultyVFS(apsw.VFS):

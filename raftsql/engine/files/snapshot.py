@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import apsw
 
@@ -206,7 +206,11 @@ class Disk:
         the WAL file.
         """
         with path.open("r+b") as file:
-            platform.sync_data(file.fileno())
+            self.sync_open_file(file)
+
+    def sync_open_file(self, file: BinaryIO) -> None:
+        """Sync a file without using another descriptor."""
+        platform.sync_data(file.fileno())
 
     def sync_directory(self, path: Path) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

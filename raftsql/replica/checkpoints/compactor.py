@@ -17,6 +17,7 @@ apply fail with SQLITE_BUSY. A passive checkpoint never finishes while writes co
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -42,14 +43,20 @@ SQLITE_BUSY, without calling a busy handler. The next attempt's read waits for t
 
 
 class Compactor:
-    """Checkpoints a database through a dedicated connection."""
+    """Checkpoints a database through a dedicated connection.
+
+    All files are opened at the start, so a later lack of descriptors can't look like a failed sync.
+    """
 
     def __init__(self, path: Path, disk: Disk, *, vfs: str = "") -> None:
         self._path = path
-        self._wal = sibling_path(path, "-wal")
         self._disk = disk
         self._connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
-        self._directory_synced = False
+        with self._errors_are_fatal():
+            self.wal = sibling_path(path, "-wal").open("r+b", buffering=0)
+            """The WAL file. SQLite has no locks on it that closing it would release."""
+            # SQLite syncs the directory for a new WAL, but not for a new database file.
+            disk.sync_directory(path.parent)
         self.progress = rules.Progress()
         """The progress of the last call to `compact`."""
         self.copied_bytes = 0
@@ -93,11 +100,7 @@ class Compactor:
             copied * (self._page_bytes + WAL_HEADER_BYTES), copied == pages
         )
         if copied < pages:
-            self._disk.sync_file(self._wal)
-        if not self._directory_synced:
-            # SQLite syncs the directory for a new WAL, but not for a new database file.
-            self._disk.sync_directory(self._path.parent)
-            self._directory_synced = True
+            self._disk.sync_open_file(self.wal)
         return durable
 
     def left_bytes(self) -> int:
@@ -112,7 +115,7 @@ class Compactor:
     def sync(self) -> None:
         """Sync the WAL, so that a later `compact` has less to write."""
         with self._errors_are_fatal():
-            self._disk.sync_file(self._wal)
+            self._disk.sync_open_file(self.wal)
 
     def restart_wal(self) -> bool:
         """Checkpoint the rest of the WAL, so that the next write reuses the WAL from the beginning.
@@ -123,7 +126,7 @@ class Compactor:
         write transaction can start concurrently. The cost is two fsyncs, plus copying the pages
         written since `compact`.
         """
-        is_huge = self._wal.stat().st_size > rules.MAX_WAL_FILE_BYTES
+        is_huge = os.fstat(self.wal.fileno()).st_size > rules.MAX_WAL_FILE_BYTES
         mode = apsw.SQLITE_CHECKPOINT_TRUNCATE if is_huge else apsw.SQLITE_CHECKPOINT_RESTART
         with self._errors_are_fatal():
             try:
@@ -134,3 +137,4 @@ class Compactor:
 
     def close(self) -> None:
         self._connection.close()
+        self.wal.close()

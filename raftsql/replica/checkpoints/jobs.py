@@ -66,7 +66,7 @@ class CheckpointJobs:
 
     def _sync(self, compactor: Compactor) -> Synced | None:
         size = self._machine().wal_bytes
-        self._writeback.write_wal()
+        self._writeback.write_wal(compactor.wal)
         if self._writeback.is_cancelled:
             return None
         compactor.sync()
@@ -74,7 +74,7 @@ class CheckpointJobs:
 
     def _copy(self, compactor: Compactor) -> Copied | None:
         size = self._machine().wal_bytes
-        self._writeback.write_wal()
+        self._writeback.write_wal(compactor.wal)
         if self._writeback.is_cancelled or (durable := compactor.compact()) is None:
             return None
         # SQLite syncs the database file only if no write has committed during the round. Without

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.restore import sibling_path
@@ -42,11 +42,10 @@ class Writeback:
         if self._descriptor < 0:
             self._descriptor = os.open(self._database, os.O_RDONLY)
 
-    def write_wal(self) -> None:
+    def write_wal(self, wal: BinaryIO) -> None:
         """Write back the WAL, including the pages of a transaction that is still open."""
-        wal = sibling_path(self._database, "-wal")
-        with _errors_are_fatal(wal), wal.open("rb") as file:  # SQLite has no locks on the WAL.
-            self._write_in_steps(file.fileno())
+        with _errors_are_fatal(Path(wal.name)):
+            self._write_in_steps(wal.fileno())
 
     def write_database(self, dirty_bytes: int) -> None:
         """Write back the database file, into which a checkpoint has copied `dirty_bytes`."""

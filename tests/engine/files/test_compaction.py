@@ -173,7 +173,7 @@ def test_compaction_does_not_wait_for_open_transaction(node: Node) -> None:
 
 def test_sync_failure_stops_node(node: Node) -> None:
     class Failing(Disk):
-        def sync_file(self, path: Path) -> None:
+        def sync_open_file(self, file: object) -> None:
             raise OSError(5, "Input/output error")
 
     node.apply(5)
