@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -32,6 +31,7 @@ import grpc
 
 from raftsql.auth.authenticator import Caller, CallRejected
 from raftsql.sql.access import share_left
+from raftsql.util.threads import JobThread
 
 T = TypeVar("T")
 
@@ -91,9 +91,7 @@ class _Node:
     """The resources that all users share."""
 
     used: int = 0
-    threads: ThreadPoolExecutor = field(
-        default_factory=partial(ThreadPoolExecutor, PARSER_THREADS, "admission")
-    )
+    threads: JobThread = field(default_factory=partial(JobThread, "admission", PARSER_THREADS))
 
 
 class Quota:

@@ -30,6 +30,7 @@ from raftsql.server.node import NodeServer
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError, merge_reloaded
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.errors import DatabaseBehind, StorageError
+from raftsql.util.threads import JobThread
 from raftsql_common import platform
 
 if TYPE_CHECKING:
@@ -41,6 +42,9 @@ T = TypeVar("T")
 
 GRACE_SECONDS = 2.0
 """The grace period in seconds for each shutdown phase: draining clients, then gRPC calls."""
+
+FILE_THREADS: Final = 4
+"""The number of threads for `asyncio.to_thread`, which mostly read and delete files."""
 
 STOP_SIGNALS: Final = signal.SIGTERM, signal.SIGINT
 
@@ -110,6 +114,7 @@ async def _serve(
         server.clients.tracing = tracing.create_tracing(spans, lambda: bootstrap.me.node)
     server.reload(settings)
     loop = asyncio.get_running_loop()
+    loop.set_default_executor(JobThread("files", FILE_THREADS))
     _handle_stop_signals(server, stop)
     if read is not None:
         loop.add_signal_handler(signal.SIGHUP, lambda: reload(server.settings, read, server.reload))

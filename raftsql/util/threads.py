@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import threading
 from collections.abc import Callable
@@ -60,10 +61,23 @@ def call_with_stack(name: str, job: Callable[[], T], stack_bytes: int) -> T:
 
 
 class JobThread(ThreadPoolExecutor):
-    """A single thread that runs blocking jobs in order."""
+    """A thread that runs blocking jobs in order, or a fixed number of threads that share the jobs.
 
-    def __init__(self, name: str) -> None:
-        super().__init__(1, thread_name_prefix=name)
+    The threads start at once, so that no job can fail later because the process is at its limit.
+    """
+
+    def __init__(self, name: str, count: int = 1) -> None:
+        """Start the threads. Raises OSError."""
+        super().__init__(count, thread_name_prefix=name)
+        all_started = threading.Event()
+        try:
+            for _ in range(count):  # The executor starts a thread only if the others are busy.
+                self.submit(all_started.wait)
+        except RuntimeError as error:
+            self.shutdown(wait=False)
+            raise OSError(errno.EAGAIN, f"cannot start the {name} thread") from error
+        finally:
+            all_started.set()
 
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a job and return its result. Cancelling the caller doesn't stop the job."""

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -22,6 +22,7 @@ import apsw
 from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.engine.files.checksum import Checksum, checksum_file
 from raftsql.raft.messages import Position
+from raftsql.util.threads import JobThread
 
 CLOSE_SECONDS: Final = 10.0
 """Maximum time to wait for cancelled jobs to stop. A step normally takes milliseconds."""
@@ -105,7 +106,7 @@ class Checksums:
 
     def __init__(self, jobs: BackgroundJobs) -> None:
         self._jobs = jobs
-        self._thread = ThreadPoolExecutor(MAX_CONCURRENT_CHECKSUMS, thread_name_prefix="checksum")
+        self._thread = JobThread("checksum", MAX_CONCURRENT_CHECKSUMS)
         self._checksums: OrderedDict[int, Future[Checksum]] = OrderedDict()
         self.newest = 0
         """The index of the most recently requested checksum."""
