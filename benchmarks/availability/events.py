@@ -23,7 +23,7 @@ from benchmarks.availability.site import DATABASE_MB, Site
 from benchmarks.results import RAFTSQL, RQLITE, Cell
 from benchmarks.systems import raftsql
 from benchmarks.systems.base import output_of, wait_for
-from raftsql.server.node import VERIFY_POLL_SECONDS
+from raftsql.server.verification import VERIFY_POLL_SECONDS
 
 SYNCS = "fsync,fdatasync"
 WRITES = f"{SYNCS},pwrite64"

@@ -10,6 +10,7 @@ from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.cluster.peers import Peers
 from raftsql.replica.database import Database
 from raftsql.session.sql.service import SqlSessions
+from raftsql.util.jobs import Jobs
 
 if TYPE_CHECKING:  # A node without an archive doesn't load the archiver.
     from raftsql.backup.archiver import Archiver
@@ -45,6 +46,7 @@ class Host(Protocol):
     sql_sessions: SqlSessions
     bootstrap: Bootstrap
     peers: Peers
+    jobs: Jobs
     database: Database | None
     """The node's database, or None until the node has joined a cluster."""
     archiver: Archiver | None

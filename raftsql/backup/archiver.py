@@ -19,7 +19,7 @@ import logging
 import posixpath
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import closing
 from pathlib import Path
@@ -53,6 +53,7 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.database import Database, JobCancelled
 from raftsql.sql.commands import CommandKind, build_of, changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
+from raftsql.util.jobs import Job, Jobs, OnError, Outcome
 
 log = logging.getLogger("raftsql.backup")
 
@@ -64,17 +65,10 @@ SEGMENT_BYTES: Final = 8 << 20
 IDLE_ENTRIES: Final = 10_000
 """Number of entries that triggers an upload even if none of the entries changes data."""
 
-RETRY_SECONDS: Final = 10.0
-"""Minimum delay before retrying after a failure."""
-
-BACKOFF_FACTOR: Final = 9.0
-"""The delay after a failed base backup, as a multiple of the failed attempt's duration.
-
-The delay is long because each attempt copies the whole database, and a full destination is likely
-to stay full.
-"""
-
-MAX_BACKOFF_SECONDS: Final = 3_600.0
+ON_ERROR: Final = OnError(
+    expected=(BackupError, JobCancelled, StorageError, apsw.Error, OSError),
+    advice="Check that this node can write to archive_to",
+)
 
 BASE_SECONDS: Final = 86_400.0
 """Maximum time between base backups, if there were any writes."""
@@ -133,38 +127,37 @@ class Archiver:
         """The index of the last archived entry when the archive was last up to date."""
         self._complete_at = time.time()
         """The time when the archive was last up to date, or when this node became the leader."""
-        self._failures: dict[str, str] = {}
+        self._jobs: list[Job] = []
 
-    async def run(self) -> None:
-        """Archive whenever this node is the leader, until the task is canceled."""
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._repeat("log", self._send_log, factor=0))
-                tasks.create_task(
-                    self._repeat("base backup", self._send_base, factor=BACKOFF_FACTOR)
-                )
-        finally:
-            self._database.log.retain_after(None)
+    def start(self, jobs: Jobs) -> None:
+        """Archive whenever this node is the leader, until `stop` is called."""
+        seconds = self._every_seconds
+        self._jobs = [
+            jobs.repeat("archive_log", self._archive_log, seconds, ON_ERROR, at_once=True),
+            jobs.repeat(
+                "archive_base", self._archive_base, seconds, ON_ERROR._replace(is_costly=True)
+            ),
+        ]
 
-    async def _repeat(
-        self, kind: str, step: Callable[[], Awaitable[None]], *, factor: float
-    ) -> None:
-        while True:
-            delay, started = self._every_seconds, time.monotonic()
-            try:
-                if self._database.group.leads:
-                    await step()
-                else:
-                    self._term, self._complete_index, self._complete_at = 0, 0, time.time()
-                    self._database.log.retain_after(None)
-                self._failures.pop(kind, None)
-            except (BackupError, JobCancelled, StorageError, apsw.Error, OSError) as error:
-                if self._failures.get(kind) != str(error):
-                    log.warning("cannot archive the %s: %s", kind, error)
-                self._failures[kind] = str(error)
-                backoff = min(factor * (time.monotonic() - started), MAX_BACKOFF_SECONDS)
-                delay = max(delay, RETRY_SECONDS, backoff)
-            await asyncio.sleep(delay)
+    def stop(self) -> None:
+        for job in self._jobs:
+            job.cancel()
+        self._database.log.retain_after(None)
+
+    async def _archive_log(self) -> Outcome | None:
+        if self._database.group.leads:
+            await self._send_log()
+            return None
+        self._term = self._complete_index = 0
+        self._complete_at = time.time()
+        self._database.log.retain_after(None)
+        return Outcome.NOT_DUE
+
+    async def _archive_base(self) -> Outcome | None:
+        if self._database.group.leads and self._is_base_due():
+            await self._send_base()
+            return None
+        return Outcome.NOT_DUE
 
     # Log segments.
 
@@ -385,7 +378,7 @@ class Archiver:
             "index": self._complete_index or None,
             "base_index": self._base or None,
             "age_seconds": round(time.time() - self._complete_at),
-            "failure": "; ".join(self._failures.values()) or None,
+            "failure": next((job.failure for job in self._jobs if job.failure), None),
         }
 
 

@@ -46,6 +46,7 @@ from raftsql.replica.database import (
     VacuumStatus,
 )
 from raftsql.sql.commands import Restore
+from raftsql.util.jobs import spawn
 from raftsql.util.threads import JobThread
 from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import PeersStub
@@ -219,7 +220,7 @@ class FileTransfer:
 
     def report_later(self, node: NodeId, report: Report) -> None:
         """Send `report` to `node` in the background."""
-        task = asyncio.ensure_future(self._report(node, report))
+        task = spawn(self._report(node, report))
         self._reports.add(task)
         task.add_done_callback(self._reports.discard)
 
@@ -474,7 +475,7 @@ class FileTransfer:
         """Offer a snapshot to `peer`, unless the peer is already fetching a snapshot."""
         sending = self._sending.get(peer)
         if sending is None or sending.done():
-            self._sending[peer] = asyncio.create_task(self._send(peer))
+            self._sending[peer] = spawn(self._send(peer))
 
     async def _send(self, peer: NodeId) -> None:
         snapshots = self._database.snapshots

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Protocol, TypeAlias
@@ -30,6 +29,7 @@ from raftsql.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
+from raftsql.util.jobs import Jobs, spawn
 from raftsql_proto import peers_pb2 as wire
 
 RaftStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, wire.StreamStatus]"
@@ -37,7 +37,6 @@ RaftStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, wire.StreamStatus]"
 RETIRE_SECONDS = 1.0
 """Maximum time that the link to a removed member stays open to deliver its last messages."""
 
-log = logging.getLogger("raftsql.cluster")
 
 DELIVER = "/raftsql.v1.Peers/Deliver"
 
@@ -90,9 +89,10 @@ class LinkEvents(Protocol):
 class PeerLinks:
     """The streams to all other members."""
 
-    def __init__(self, me: NodeInfo, events: LinkEvents) -> None:
+    def __init__(self, me: NodeInfo, events: LinkEvents, jobs: Jobs) -> None:
         self._me = me
         self._events = events
+        self._jobs = jobs
         self._links: dict[NodeId, PeerLink] = {}
         self._membership: Membership | None = None
         self._retiring: set[asyncio.Task[None]] = set()
@@ -107,14 +107,14 @@ class PeerLinks:
         self._membership = membership
         others = {n: m for n, m in membership.members.items() if n != self._me.node}
         for node in self._links.keys() - others.keys():
-            task = asyncio.get_running_loop().create_task(self._links.pop(node).retire())
+            task = spawn(self._links.pop(node).retire())
             self._retiring.add(task)
             task.add_done_callback(self._retiring.discard)
         for node, member in others.items():
             if node in self._links:
                 self._links[node].member_changed(member)
             else:
-                self._links[node] = PeerLink(self._me, node, member, self._events)
+                self._links[node] = PeerLink(self._me, node, member, self._events, self._jobs)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Queue messages in order. Messages to unknown nodes are dropped."""
@@ -151,7 +151,9 @@ class PeerLinks:
 class PeerLink:
     """The outgoing stream to one peer, which is reopened whenever it breaks."""
 
-    def __init__(self, me: NodeInfo, node: NodeId, member: Member, events: LinkEvents) -> None:
+    def __init__(
+        self, me: NodeInfo, node: NodeId, member: Member, events: LinkEvents, jobs: Jobs
+    ) -> None:
         self.member = member
         self._me = me
         self._node = node
@@ -174,8 +176,7 @@ class PeerLink:
         """The reason why the last stream could not be opened. The same reason is not reported
         twice in a row."""
         self._retry_now = asyncio.Event()
-        self._task = self._loop.create_task(self._run(), name=f"link to node {node}")
-        self._task.add_done_callback(_log_failure)
+        self._task = jobs.run(f"link_to_node_{node}", self._run).task
 
     # Sending.
 
@@ -365,8 +366,3 @@ class PeerLink:
         if reason != self._last_rejection:
             self._last_rejection = reason
             self._events.rejected(self._node, reason, removed=removed)
-
-
-def _log_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        log.critical("the %s failed unexpectedly: %s", task.get_name(), error, exc_info=error)

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -34,6 +34,7 @@ from raftsql.replica.database import (
     TransferFailed,
 )
 from raftsql.util.clock import wall_ms
+from raftsql.util.jobs import Job, Jobs
 from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.cluster")
@@ -72,17 +73,13 @@ class Peers:
         settings: ClusterSettings,
         bootstrap: Bootstrap,
         role_changed: Callable[[], None],
-        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        jobs: Jobs,
     ) -> None:
-        """Create the transport.
-
-        `role_changed` is called for each new role, term or leader. `spawn` starts a task that is
-        canceled when the node stops.
-        """
+        """Create the transport. `role_changed` is called for each new role, term or leader."""
         self._settings = settings
         self._bootstrap = bootstrap
         self._role_changed = role_changed
-        self._spawn = spawn
+        self._jobs = jobs
         self._is_started = False
         self.has_known_leader = False
         """Whether this process has ever known a leader."""
@@ -99,8 +96,8 @@ class Peers:
         identities.
         """
         self._logged = Membership()
-        self._reporting: asyncio.Task[None] | None = None
-        """The task that reports this node's new address or priority to the cluster."""
+        self._reporting: Job | None = None
+        """The job that reports this node's new address or priority to the cluster."""
 
     def start(self, database: Database, files: FileTransfer) -> None:
         self.files = files
@@ -109,10 +106,10 @@ class Peers:
         self.releases[me.node] = Release(me.version, me.fingerprint, me.max_cluster_version)
         self._database = database
         self._group = database.group
-        self.links = PeerLinks(self._me, self)
+        self.links = PeerLinks(self._me, self, self._jobs)
         self.deliver = database.peers.receive
         self.membership_changed()
-        self._spawn(self._compare_clocks())
+        self._jobs.repeat("clock_comparison", self._compare_clocks, CLOCKS_SECONDS)
 
     async def close(self) -> None:
         if self._is_started:
@@ -124,18 +121,16 @@ class Peers:
         return [member.address for node, member in members.items() if node != self._me.node]
 
     async def _compare_clocks(self) -> None:
-        """Periodically request the current time from the other voters."""
-        while True:
-            await asyncio.sleep(CLOCKS_SECONDS)
-            membership = self._group.membership
-            others = [node for node in membership.voters if node != self._me.node]
-            requests = (introduce(membership.members[node].address, self._me) for node in others)
-            responses = await asyncio.gather(*map(unless_rejected, requests))
-            for node, peer in zip(others, responses, strict=True):
-                if peer is not None and peer.node == node:
-                    self._database.peers.clock_read(node, peer.clock_ms)
-                else:
-                    self._database.peers.clock_read(node, None)
+        """Request the current time from the other voters."""
+        membership = self._group.membership
+        others = [node for node in membership.voters if node != self._me.node]
+        requests = (introduce(membership.members[node].address, self._me) for node in others)
+        responses = await asyncio.gather(*map(unless_rejected, requests))
+        for node, peer in zip(others, responses, strict=True):
+            if peer is not None and peer.node == node:
+                self._database.peers.clock_read(node, peer.clock_ms)
+            else:
+                self._database.peers.clock_read(node, None)
 
     # Called by the database.
 
@@ -166,8 +161,8 @@ class Peers:
             for observer in self.observers:
                 observer.membership_changed(changes)
             self._logged = newest
-            if self._reporting is None or self._reporting.done():
-                self._reporting = self._spawn(self._report_address())
+            if self._reporting is None or self._reporting.task.done():
+                self._reporting = self._jobs.run("address_report", self._report_address)
         self._update_links()
 
     async def hand_over(self) -> None:
@@ -176,7 +171,7 @@ class Peers:
         if group.membership.voters == [self._me.node]:
             return
         # The other nodes may be stopping too. Give up once no quorum is left.
-        quorum_lost = self._spawn(wait_until_no_quorum(group, self._me.dialer))
+        quorum_lost = self._jobs.spawn(wait_until_no_quorum(group, self._me.dialer))
         now, term = asyncio.get_running_loop().time, 0
         deadline = now() + MAX_HAND_OVER_SECONDS
         # This node may lose leadership and win it again, because no other node can serve yet.

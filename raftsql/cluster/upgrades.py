@@ -9,13 +9,14 @@ See docs/decisions/0030-rolling-upgrades.md.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Collection
+from functools import partial
 from typing import Final
 
 from raftsql.replica.database import Database, RaftGroup, Release, RequestError
 from raftsql.sql.commands import ClusterState, CommandKind, encode
+from raftsql.util.jobs import Jobs
 
 log = logging.getLogger("raftsql.cluster")
 
@@ -35,24 +36,26 @@ def next_version(current: int, releases: Collection[Release], members: int) -> i
     return max(current, min(release.max_cluster_version for release in releases))
 
 
-async def track_cluster_version(database: Database) -> None:
-    """Raise the cluster version whenever this node leads. Runs until it is canceled."""
-    while True:
-        await asyncio.sleep(VERSION_POLL_SECONDS)
-        if not database.group.is_confirmed_leader:
-            continue
-        current = database.state.cluster_version
-        members = database.group.membership.members
-        version = next_version(current, _responsive_releases(database.group), len(members))
-        if version == current:
-            continue
-        body = encode(ClusterState(version))
-        try:
-            await database.propose(CommandKind.CLUSTER_STATE, body, PROPOSE_SECONDS)
-        except RequestError as error:
-            log.info("cannot update the cluster version, and will try again: %s", error)
-            continue
-        log.info("the cluster version is %d", version)
+def track_cluster_version(database: Database, jobs: Jobs) -> None:
+    """Start the job that raises the cluster version whenever this node leads."""
+    jobs.repeat("cluster_version", partial(_raise_version, database), VERSION_POLL_SECONDS)
+
+
+async def _raise_version(database: Database) -> None:
+    if not database.group.is_confirmed_leader:
+        return
+    current = database.state.cluster_version
+    members = database.group.membership.members
+    version = next_version(current, _responsive_releases(database.group), len(members))
+    if version == current:
+        return
+    body = encode(ClusterState(version))
+    try:
+        await database.propose(CommandKind.CLUSTER_STATE, body, PROPOSE_SECONDS)
+    except RequestError as error:
+        log.info("cannot update the cluster version, and will try again: %s", error)
+        return
+    log.info("the cluster version is %d", version)
 
 
 def _responsive_releases(group: RaftGroup) -> list[Release]:

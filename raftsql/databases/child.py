@@ -7,12 +7,14 @@ host dies, the child exits at once, so that a node always fails as a whole.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import socket
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from mmap import mmap
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -47,10 +49,13 @@ from raftsql.server.logs import FAILED, ExitContext, LogContext
 from raftsql.server.node import NodeServer, Tls, load_tls
 from raftsql.server.settings import Configuration
 from raftsql.storage.datadir import DataDir
+from raftsql.util.jobs import OnError
 from raftsql_common.backup_label import Origin
 
 if TYPE_CHECKING:
     from raftsql.databases.relay import ChildApplication
+
+log = logging.getLogger("raftsql.databases")
 
 MIN_PAUSE_SECONDS: Final = 0.03
 MAX_PAUSE_SECONDS: Final = 0.5
@@ -107,7 +112,7 @@ class ChildServer(NodeServer):
         self.admin.changing_member = _reject_change
 
     def _create_peers(self) -> GroupPeers:
-        peers = GroupPeers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+        peers = GroupPeers(self.settings, self.bootstrap, self.clients.role_changed, self.jobs)
         peers.main = self._main
         peers.observers.append(self._pace)
         return peers
@@ -124,7 +129,7 @@ class ChildServer(NodeServer):
         if received := receive_socket(self._tunnels):
             accepted, address, kind = received
             if kind is None:
-                self._spawn(self._serve_http(accepted))
+                self.jobs.spawn(self._serve_http(accepted))
                 return
             tls = self.tls.clients if kind is PortKind.CLIENTS else self.tls.dialer.tls
             assert tls is not None, "a port for clients alone exists only with TLS"
@@ -147,8 +152,9 @@ class ChildServer(NodeServer):
     async def listen(self, health_service: health.aio.HealthServicer) -> None:
         await super().listen(health_service)
         channel = await Channel.open(socket.socket(fileno=self._start.control_descriptor))
-        self._spawn(self._serve_host(channel))
-        self._spawn(self._send_reports(channel))
+        # The host sends each message only once, so only a new process makes up for a lost one.
+        self.jobs.run("host_messages", partial(self._serve_host, channel), OnError(self._crash))
+        self.jobs.repeat("host_reports", partial(self._send_report, channel), 0)
 
     async def stop_listening(self, grace_seconds: float) -> None:
         asyncio.get_running_loop().remove_reader(self._tunnels.fileno())
@@ -170,7 +176,11 @@ class ChildServer(NodeServer):
                 case Reload(settings):
                     self.reload(settings)
                 case Request():
-                    self._spawn(self._respond(channel, message))
+                    self.jobs.spawn(self._respond(channel, message))
+        self.exit_at_once(FAILED)
+
+    def _crash(self, error: BaseException) -> None:
+        log.critical("stopping after a fatal error: %s", error, exc_info=error)
         self.exit_at_once(FAILED)
 
     async def _respond(self, channel: Channel, request: Request) -> None:
@@ -184,10 +194,9 @@ class ChildServer(NodeServer):
         else:
             channel.send(Response(request.number))
 
-    async def _send_reports(self, channel: Channel) -> None:
-        while True:
-            channel.send(self._report())
-            await self._pace.pause()
+    async def _send_report(self, channel: Channel) -> None:
+        channel.send(self._report())
+        await self._pace.pause()
 
     def _report(self) -> Report:
         status, own_host, plan = self.status(), self._start.host, self._main.state.plan
@@ -219,13 +228,13 @@ class ChildServer(NodeServer):
 
     def start(self, datadir: DataDir) -> Database:
         database = super().start(datadir)
-        self._spawn(self._reconcile(Reconciler(database, self._main, self.settings.lease_ms)))
+        reconciler = Reconciler(database, self._main, self.settings.lease_ms)
+        self.jobs.repeat("reconciliation", partial(self._reconcile, reconciler), 0)
         return database
 
     async def _reconcile(self, reconciler: Reconciler) -> None:
-        while True:
-            await reconciler.step()
-            await self._pace.pause()
+        await reconciler.step()
+        await self._pace.pause()
 
     def status(self) -> NodeStatus:
         status = super().status()

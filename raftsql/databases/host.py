@@ -37,7 +37,11 @@ if TYPE_CHECKING:
 REMOVAL_POLL_SECONDS = 1.0
 
 PREPARE_WORKERS_SECONDS = 1.0
-"""The interval at which a node makes sure that `main` can start read workers quickly."""
+"""The interval at which a node makes sure that `main` can start read workers quickly.
+
+Replacing the database file stops the fork server, so one call is not enough. The other databases
+start theirs on demand, because 63 idle ones would take too much memory.
+"""
 
 
 class HostServer(NodeServer):
@@ -59,7 +63,7 @@ class HostServer(NodeServer):
         self.users.changing_users = self._catalog.changing_users
 
     def _create_peers(self) -> HostPeers:
-        return HostPeers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+        return HostPeers(self.settings, self.bootstrap, self.clients.role_changed, self.jobs)
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
         super()._add_admin_services(server)
@@ -85,16 +89,19 @@ class HostServer(NodeServer):
     def start(self, datadir: DataDir) -> Database:
         main = super().start(datadir)
         self.supervisor = Supervisor(
-            main, self.settings, lambda: self.authenticator.is_required, self.share_disk
+            main, self.settings, lambda: self.authenticator.is_required, self.share_disk, self.jobs
         )
         self._catalog.attach(main, self.supervisor)
-        self._spawn(self.supervisor.run())
-        self._spawn(self._catalog.clean_up())
-        self._spawn(_keep_workers_prepared(main))
+        self.supervisor.start()
+        self._catalog.start(self.jobs)
+        self.jobs.repeat(
+            "worker_preparation", main.prepare_workers, PREPARE_WORKERS_SECONDS, at_once=True
+        )
         if self._admin_password:
-            self._spawn(self.users.create_first_admin(self._admin_password))
+            create_admin = partial(self.users.create_first_admin, self._admin_password)
+            self.jobs.run("first_admin", create_admin)
         if self.settings.auto_replace:
-            self._spawn(self._rejoin_if_removed())
+            self.jobs.run("removal_check", self._rejoin_if_removed)
         return main
 
     async def _rejoin_if_removed(self) -> None:
@@ -148,14 +155,3 @@ def _read_admin_password(file: str) -> str:
     if problem := password_error(password):
         raise SettingsError(f"admin_password_file: {file}: {problem}")
     return password
-
-
-async def _keep_workers_prepared(main: Database) -> None:
-    """Spare a new leader's first transaction the start of the fork server.
-
-    Replacing the database file stops the fork server, so one call is not enough. The other
-    databases start theirs on demand, because 63 idle ones would take too much memory.
-    """
-    while True:
-        main.prepare_workers()
-        await asyncio.sleep(PREPARE_WORKERS_SECONDS)

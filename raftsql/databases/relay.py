@@ -28,6 +28,7 @@ from raftsql.net.http_connections import CONNECTION, connection_of, mark_authent
 from raftsql.net.listener import uses_reserved_descriptor
 from raftsql.server import web
 from raftsql.server.node import NodeServer
+from raftsql.util.jobs import spawn
 from raftsql_driver.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ class Relay:
                 self._cleanup.callback(quota.release, RELAY_BYTES)
                 mark_authenticated(self._scope, quota)
             elif message["type"] == WANTS_BODY:
-                upload = asyncio.create_task(self._upload(channel, receive))
+                upload = spawn(self._upload(channel, receive))
                 self._cleanup.callback(upload.cancel)
             else:
                 self._has_responded = True
@@ -168,7 +169,7 @@ class _Request:
         self._channel = channel
         self._wants_body = False
         self._cleanup = ExitStack()
-        self._cleanup.callback(asyncio.create_task(self._read()).cancel)
+        self._cleanup.callback(spawn(self._read()).cancel)
 
     async def _read(self) -> None:
         async for message in self._channel.receive(dict):

@@ -40,6 +40,7 @@ from raftsql.replica.database import Database, RequestError
 from raftsql.server.node import NodeServer
 from raftsql.storage.journal import SEGMENT_BYTES
 from raftsql.util.clock import until
+from raftsql.util.jobs import Jobs
 from raftsql_common.routing import MAIN
 from raftsql_proto import admin_pb2
 from raftsql_proto import databases_pb2 as wire
@@ -143,13 +144,14 @@ class CatalogService(LeaderService):
 
     # Calls from the host.
 
-    async def clean_up(self) -> None:
-        """While this node leads, drop the abandoned databases. Runs until it is canceled."""
-        while True:
-            await asyncio.sleep(CLEANUP_SECONDS)
-            if self.running.group.is_confirmed_leader:
-                with suppress(RequestError):
-                    await self._drop_abandoned()
+    def start(self, jobs: Jobs) -> None:
+        jobs.repeat("catalog_cleanup", self._clean_up, CLEANUP_SECONDS)
+
+    async def _clean_up(self) -> None:
+        """If this node leads, drop the abandoned databases."""
+        if self.running.group.is_confirmed_leader:
+            with suppress(RequestError):
+                await self._drop_abandoned()
 
     @asynccontextmanager
     async def changing_member(self, change: MemberChange, force: bool) -> AsyncIterator[None]:

@@ -20,6 +20,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -41,6 +42,7 @@ from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql.server.settings import ServeSettings, group_id
 from raftsql.storage.files import Files
 from raftsql.util.clock import until
+from raftsql.util.jobs import Jobs, spawn
 from raftsql_common import platform, routing
 from raftsql_common.routing import Route
 
@@ -91,6 +93,7 @@ class Child:
         state: HostState,
         founding: Founding | None,
         ledger_descriptor: int,
+        jobs: Jobs,
     ) -> None:
         self.entry = entry
         self.state = state
@@ -110,7 +113,9 @@ class Child:
         self._numbers = count(1)
         self._responses: dict[int, asyncio.Future[Response]] = {}
         self._stopping = asyncio.Event()
-        self._task = asyncio.create_task(self._run(founding))
+        self._founding = founding
+        """How the first process founds the group. A restart must not found it again."""
+        self._task = jobs.run(f"database_{entry.name}", self._run).task
 
     @property
     def report(self) -> Report:
@@ -180,16 +185,17 @@ class Child:
         if self._process is not None:
             self._process.channel.send(message)
 
-    async def _run(self, founding: Founding | None) -> None:
+    async def _run(self) -> None:
         backoff = 0.0
         while not self._stopping.is_set():
             started = time.monotonic()
+            founding, self._founding = self._founding, None
             try:
                 code = await self._run_once(founding)
                 self._problem = f"the process exited with code {code}; see the node's log"
             except (OSError, msgspec.DecodeError) as error:
                 code, self._problem = 1, f"cannot run the process: {error}"
-            founding, self.exits = None, self.exits + 1
+            self.exits += 1
             await asyncio.to_thread(remove_leaked_directories)
             if self._stopping.is_set():
                 return
@@ -223,8 +229,8 @@ class Child:
             with theirs, inbox:
                 popen = await asyncio.to_thread(_spawn, start)
             self._process = _Process(popen, channel, tunnels)
-            stack.callback(asyncio.create_task(self._stop_when_asked(popen)).cancel)
-            stack.callback(asyncio.create_task(self._kill_when_hung(popen)).cancel)
+            stack.callback(spawn(self._stop_when_asked(popen)).cancel)
+            stack.callback(spawn(self._kill_when_hung(popen)).cancel)
             channel.send(self.state)  # The state and the settings may have changed meanwhile.
             if self._settings != start.settings:
                 channel.send(control.Reload(self._settings))
@@ -325,6 +331,7 @@ class Supervisor:
         settings: ServeSettings,
         requires_login: Callable[[], bool],
         share_disk: Callable[[int], None],
+        jobs: Jobs,
     ) -> None:
         """`share_disk` is called with the number of databases whenever the catalog changes."""
         self.children: dict[str, Child] = {}
@@ -332,6 +339,7 @@ class Supervisor:
         self.creating: set[str] = set()
         """The IDs of the databases that this node is creating. `found` starts their children."""
         self._main = main
+        self._jobs = jobs
         self._settings = settings
         self._requires_login = requires_login
         self._share_disk = share_disk
@@ -344,13 +352,14 @@ class Supervisor:
         self._is_stopping = False
         self._starts_until = time.monotonic() + START_SECONDS
 
-    async def run(self) -> None:
-        """Follow the catalog. Runs until it is canceled."""
-        await asyncio.to_thread(remove_leaked_directories)
-        while True:
-            self.refresh()
-            self.unready_reason()  # Notice the end of the start, even if nobody asks.
-            await asyncio.sleep(POLL_SECONDS)
+    def start(self) -> None:
+        """Start following the catalog."""
+        self._jobs.run("socket_cleanup", partial(asyncio.to_thread, remove_leaked_directories))
+        self._jobs.repeat("database_supervision", self._poll, POLL_SECONDS, at_once=True)
+
+    def _poll(self) -> None:
+        self.refresh()
+        self.unready_reason()  # Notice the end of the start, even if nobody asks.
 
     def refresh(self) -> None:
         """Start, update and delete children to match the catalog."""
@@ -371,7 +380,8 @@ class Supervisor:
             self._share_disk(len(catalog.entries) + 1)
             dropped = {*catalog.dropped} - {*before.dropped}
             abandoned = {*catalog.abandoned} - {*before.abandoned}
-            task = asyncio.create_task(self._remove(gone, dropped, abandoned))
+            remove = partial(self._remove, gone, dropped, abandoned)
+            task = self._jobs.run("database_removal", remove).task
             self._deletions.add(task)
             task.add_done_callback(self._deletions.discard)
 
@@ -441,11 +451,15 @@ class Supervisor:
     async def stop(self) -> None:
         """Stop all children, which first transfer their leadership."""
         self._is_stopping = True
-        await asyncio.gather(*(child.stop() for child in self.children.values()), *self._deletions)
+        await asyncio.gather(*(child.stop() for child in self.children.values()))
+        if self._deletions:  # The next start finishes a deletion that keeps failing.
+            await asyncio.wait(self._deletions, timeout=STOP_SECONDS)
 
     def _start(self, entry: Entry, founding: Founding | None) -> Child:
         host, state = self._main.group.node_id, self._state_for(entry)
-        child = Child(entry, host, self._settings, state, founding, self._ledger.fileno())
+        child = Child(
+            entry, host, self._settings, state, founding, self._ledger.fileno(), self._jobs
+        )
         self.children[entry.id] = child
         return child
 

@@ -21,6 +21,7 @@ from typing import Any, Final, cast
 
 from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe, host_and_port
 from raftsql.net.listener import PortKind
+from raftsql.util.jobs import spawn
 from raftsql_common import platform, routing
 from raftsql_common.routing import Route
 
@@ -48,7 +49,7 @@ class Tunnel(asyncio.Protocol):
         if self._task is not None or len(self._received) > routing.MAX_BYTES:
             self._transport.abort()
         elif self._received.endswith(routing.END):
-            self._task = asyncio.create_task(self._route())
+            self._task = spawn(self._route())
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._task is not None:

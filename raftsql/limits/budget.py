@@ -29,6 +29,8 @@ from operator import attrgetter
 from time import monotonic, sleep, thread_time
 from typing import Final, cast
 
+from raftsql.util.jobs import spawn
+
 LOOP_SHARE: Final = 0.25
 """Maximum fraction of the event loop's time that all guests may use together."""
 
@@ -307,7 +309,7 @@ class Guest(asyncio.BufferedProtocol):
         self.state = _State.ADMITTED
         self._buffer = bytearray(SLOT_BYTES)
         self._timer = loop.call_later(EVICTION_AGE_SECONDS, self._become_evictable)
-        self._opening = loop.create_task(self._open())
+        self._opening = spawn(self._open())
 
     async def _open(self) -> None:
         try:

@@ -133,6 +133,7 @@ class Database:
         node, stores, installer, wake = loop.node, loop.stores, loop.installer, loop.wake
         proposals = self._proposals = Proposals(replica, wake)
         self._local_reads: LocalReads | None = None
+        self.jobs = loop.jobs
         self.state = AppliedState(replica, loop.repair)
         self.group = RaftGroup(replica, proposals, loop.transport, wake)
         self.peers = PeerInput(replica, loop.clock, loop.receive, wake)
@@ -228,8 +229,6 @@ class Database:
 
     async def close(self) -> None:
         """Reject the pending requests, and close the data directory."""
-        if self._local_reads is not None:
-            self._local_reads.stop()
         await self._loop.close()
 
     # Requests from clients.

@@ -23,8 +23,8 @@ from typing import Final
 from raftsql.replica.checkpoints.rules import Progress
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.maintenance import Periodic
 from raftsql.replica.reads.worker_pool import ReadView
+from raftsql.util.jobs import OnError
 from raftsql_common.replica_status import Instant
 
 log = logging.getLogger("raftsql.replica")
@@ -52,22 +52,16 @@ class LocalReads:
         """How many of the blocked restarts at that place don't count against other processes."""
         self._own_views: set[ReadView] = set()
         """The node's own read views that are old enough to be blocking the checkpoint."""
-        self._timer = Periodic(CHECK_SECONDS, self._check)
 
     def start(self) -> None:
-        """Keep the status file up to date, until `stop` is called."""
+        """Keep the status file up to date, until the replica stops."""
         self._check()
-        self._timer.start()
-
-    def stop(self) -> None:
-        self._timer.cancel()
+        loop = self._replica_loop
+        loop.jobs.repeat("local_read_status", self._check, CHECK_SECONDS, OnError(loop.fail))
 
     def _check(self) -> None:
         replica_loop = self._replica_loop
         replica = replica_loop.replica
-        if replica.stopped:
-            self._shared.publish(None, 0)
-            return
         # While a backup or a checksum holds a read view, a pause would not let the WAL restart.
         is_paused = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle

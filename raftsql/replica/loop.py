@@ -48,11 +48,11 @@ from raftsql.replica.cluster_clock import ClusterClock
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.compaction import LogCompaction
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
-from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot
+from raftsql.replica.files.install import CLEAN_SECONDS, DatabaseInstaller, FetchedSnapshot
 from raftsql.replica.files.own_work import OwnWorkMeter
 from raftsql.replica.files.stores import Stores, open_node
 from raftsql.replica.journal_writer import JournalWriter
-from raftsql.replica.maintenance import Periodic, WriteSessionExpiry
+from raftsql.replica.maintenance import WriteSessionExpiry
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.reads.read_executor import ReadExecutor
 from raftsql.replica.reads.watches import Watches
@@ -65,6 +65,7 @@ from raftsql.replica.write_queue.watchdog import Watchdog
 from raftsql.replica.write_queue.writer_executor import WriterExecutor
 from raftsql.sql.commands import Failed, Restore
 from raftsql.sql.timeouts import TimeoutPolicy
+from raftsql.util.jobs import Jobs, OnError
 from raftsql.util.time_slices import TimeSlices
 from raftsql_common import platform
 
@@ -177,8 +178,7 @@ class ReplicaLoop:
         self._watchdog = Watchdog(round(SWEEP_SECONDS * 1000))
         self._own_work = OwnWorkMeter()
         self.session_expiry = WriteSessionExpiry(replica)
-        self.sweep = Periodic(SWEEP_SECONDS, self._sweep)
-        self.maintenance = Periodic(MAINTENANCE_SECONDS, self._maintain)
+        self.jobs = Jobs()
 
         self.failure: BaseException | None = None
         """The fatal error that stopped the replica, if any."""
@@ -201,8 +201,12 @@ class ReplicaLoop:
     def start(self) -> None:
         sys.setswitchinterval(SWITCH_SECONDS)
         self._sweep()
-        self.sweep.start()
-        self.maintenance.start()
+        fatal = OnError(self.fail)
+        self.sweep = self.jobs.repeat("replica_sweep", self._sweep, SWEEP_SECONDS, fatal)
+        self.maintenance = self.jobs.repeat(
+            "replica_maintenance", self._maintain, MAINTENANCE_SECONDS, fatal
+        )
+        self.jobs.repeat("file_cleanup", self._remove_unused_files, CLEAN_SECONDS)
 
     # Turns.
 
@@ -383,9 +387,11 @@ class ReplicaLoop:
         self.replica.reads.refresh_commit_index()
         self._log_disk_state()
         self.session_expiry.check(now_ms())
-        self.installer.remove_unused_files(leads=self.replica.leads)
         self.log_compaction.check()
         self.wake()
+
+    async def _remove_unused_files(self) -> None:
+        await self.installer.remove_unused_files(leads=self.replica.leads)
 
     # Shutdown.
 
@@ -428,8 +434,9 @@ class ReplicaLoop:
             log.critical("cannot record that error, so don't restart this node: %s", failure)
 
     def _reject_requests(self) -> None:
-        self.sweep.cancel()
-        self.maintenance.cancel()
+        self.jobs.cancel()
+        if self.stores.shared is not None:
+            self.stores.shared.publish(None, 0)
         self.replica.stop()
         self.watches.stop()
         self.read_executor.stop()

@@ -1,9 +1,7 @@
-"""A replica's periodic work: a timer, and the expiry of client sessions."""
+"""The expiry of idle write sessions."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from raftsql.replica.replica import Replica
@@ -12,26 +10,6 @@ from raftsql.sql.commands import CommandKind, encode
 
 EXPIRY_INTERVAL_MS: Final = 60_000
 """Interval in milliseconds between the log entries with which the leader expires idle sessions."""
-
-
-class Periodic:
-    """Calls a function in the event loop at a fixed interval, from `start` until `cancel`."""
-
-    def __init__(self, seconds: float, function: Callable[[], None]) -> None:
-        self._seconds = seconds
-        self._function = function
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(self._seconds, self._run)
-
-    def cancel(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _run(self) -> None:
-        self.start()
-        self._function()
 
 
 class WriteSessionExpiry:

@@ -56,6 +56,10 @@ METRICS: Final = (
         "Number of ordinary log lines and audit records that could not be written",
         ("kind",),
     ),
+    Spec(
+        "job_successes_total", COUNTER, "Number of successful runs of a background job", ("name",)
+    ),
+    Spec("job_failures_total", COUNTER, "Number of failed runs of a background job", ("name",)),
     Spec("raft_term", GAUGE, "Current Raft term"),
     Spec("raft_role", GAUGE, "1 for the node's current role, 0 for the other roles", ("role",)),
     Spec("raft_is_leader", GAUGE, "1 if the node is the leader"),

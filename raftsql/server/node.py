@@ -12,12 +12,11 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Coroutine
 from datetime import datetime
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 import grpc
 import msgspec
@@ -44,11 +43,9 @@ from raftsql.net.listener import Connection, Listener, PortKind, frames_or_grpc
 from raftsql.raft.config import Config
 from raftsql.replica.database import (
     Database,
-    Health,
     Limits,
     LocalReadAccess,
     LogLimits,
-    RequestError,
 )
 from raftsql.server import logs
 from raftsql.server.logs import ExitContext, LogContext
@@ -60,11 +57,13 @@ from raftsql.server.settings import (
     is_loopback,
     requires_login,
 )
+from raftsql.server.verification import PeriodicVerification
 from raftsql.session.client_service import ClientService
 from raftsql.session.sql.service import SqlSessions
 from raftsql.sql.classify import Mode
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir
+from raftsql.util.jobs import Job, Jobs
 from raftsql_common import platform
 from raftsql_common.backup_label import Origin
 from raftsql_common.frames import Timeouts
@@ -79,21 +78,6 @@ if TYPE_CHECKING:
     from raftsql.backup.archiver import Archiver
 
 log = logging.getLogger("raftsql.server")
-
-VERIFY_POLL_SECONDS = 1.0
-"""The interval at which a node checks whether a periodic verification is due."""
-
-VERIFY_RETRY_SECONDS = 5
-"""The initial delay in seconds before verifying again after a divergence. The delay doubles after
-each attempt."""
-
-MAX_VERIFY_DOUBLINGS = 10
-
-VERIFY_TIMEOUT_SECONDS = 86_400.0
-"""The timeout of a periodic verification in seconds.
-
-The timeout is long because the nodes throttle their checksums to a tenth of a core.
-"""
 
 USERS_POLL_SECONDS = 10.0
 """The interval at which a node without certificates checks whether the cluster has users."""
@@ -124,6 +108,7 @@ class NodeServer:
         self.tls = tls
         self.bootstrap = bootstrap
         self.database: Database | None = None
+        self.jobs = Jobs()
         self.must_rejoin = asyncio.Event()
         """Set if the node must restart in order to join as a new member."""
         self.file_transfer: FileTransfer | None = None
@@ -142,9 +127,7 @@ class NodeServer:
         self.peers = self._create_peers()
         self.peer_service = PeerService(bootstrap.me, self.peers, settings.data_dir)
         self.started_at = time.time()
-        self._tasks: set[asyncio.Task[None]] = set()
         self.archiver: Archiver | None = None
-        self._archiving: asyncio.Task[None] | None = None
         self.budget = Budget()
         """Limits the unauthenticated connections of all ports together."""
         self._database_count = 1
@@ -152,7 +135,7 @@ class NodeServer:
         self._grpc_servers: list[GrpcServer] = []
 
     def _create_peers(self) -> Peers:
-        return Peers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+        return Peers(self.settings, self.bootstrap, self.clients.role_changed, self.jobs)
 
     def _origin(self, database: Database) -> Origin:
         """Return the cluster and the database that this node's backups belong to."""
@@ -260,14 +243,18 @@ class NodeServer:
         self.clients.attach(database, me.dialer)
         self.users.attach(database, me.dialer, me.address)
         database.start()
-        self._spawn(self.sql_sessions.run())
+        self.clients.start(self.jobs)
+        self.sql_sessions.start(self.jobs)
         self._restart_archiver(database)
-        self._spawn(self._verify_periodically(database))
-        self._spawn(track_cluster_version(database))
+        verification = PeriodicVerification(
+            database, self.admin, lambda: self.settings.verify_interval_seconds
+        )
+        verification.start(self.jobs)
+        track_cluster_version(database, self.jobs)
         if me.dialer.secret.is_rotating:
-            self._spawn(self.users.reencrypt_passwords())
+            self.jobs.run("password_reencryption", self.users.reencrypt_passwords)
         if me.dialer.certificates is None and not is_loopback(settings.listen):
-            self._spawn(self._warn_of_plain_text())
+            self.jobs.run("plain_text_warning", self._warn_of_plain_text)
         return database
 
     def _local_read_access(self) -> LocalReadAccess | None:
@@ -284,33 +271,6 @@ class NodeServer:
             " (docs/operations/security.md), or restrict access to that network",
             self.settings.listen,
         )  # fmt: skip
-
-    async def _verify_periodically(self, database: Database) -> None:
-        """Periodically compare the checksums of all nodes, while this node is the leader.
-
-        The interval is measured from the last verification in the log, so a leader change does not
-        affect the schedule. Nodes that differ from the majority repair themselves. After a
-        divergence, verification is repeated with backoff until all nodes have identical data.
-        """
-        equal_at = attempts = 0
-        while True:
-            await asyncio.sleep(VERIFY_POLL_SECONDS)
-            due = interval = self.settings.verify_interval_seconds
-            if database.repair.differed_index > equal_at:
-                backoff = VERIFY_RETRY_SECONDS * 2 ** min(attempts, MAX_VERIFY_DOUBLINGS)
-                due = min(backoff, interval) if interval else backoff
-            elapsed = database.repair.seconds_since_verified
-            is_healthy = database.repair.status().health is Health.HEALTHY
-            if not (is_healthy and database.group.leads and 0 < due < elapsed):
-                continue
-            attempts += 1
-            try:
-                report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, throttled=True)
-            except RequestError as error:
-                log.info("periodic verification did not run: %s", error)
-                continue
-            if report["equal"] and report["complete"]:
-                equal_at, attempts = report["index"], 0
 
     def reload(self, settings: ServeSettings) -> None:
         """Apply the reloadable settings to the whole process, and reload the certificates."""
@@ -427,12 +387,15 @@ class NodeServer:
         from raftsql.server.metrics import render
 
         transfer, activity = self.file_transfer, self.clients.activity
+        jobs = self.running_jobs()
         measurements = {
             "start_time_seconds": self.started_at,
             "log_lines_dropped": logs.writer().dropped,
             "clients_connected": len(self.clients.streams),
             "write_lock_blocked_seconds": activity and activity.blocked_seconds,
             "snapshots_in_flight": transfer and transfer.snapshots_sending,
+            "job_successes": {job.name: job.successes for job in jobs},
+            "job_failures": {job.name: job.failures for job in jobs},
         }
         if self.database is not None:
             measurements |= self.database.metrics()
@@ -450,9 +413,9 @@ class NodeServer:
         return LogContext(self.bootstrap.me.node, term)
 
     def _restart_archiver(self, database: Database) -> None:
-        if self._archiving is not None:
-            self._archiving.cancel()
-        self._archiving = self.archiver = None
+        if self.archiver is not None:
+            self.archiver.stop()
+        self.archiver = None
         settings, backups = self.settings, self.admin.backups
         if not settings.archive_to:
             return
@@ -472,19 +435,11 @@ class NodeServer:
             every_seconds=settings.archive_interval_seconds,
             keep_seconds=settings.archive_retention_days * 86_400,
         )
-        self._archiving = self._spawn(self.archiver.run())
+        self.archiver.start(self.jobs)
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run `coroutine` in a background task, which is cancelled when the server closes."""
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a background task failed with an internal error", exc_info=error)
+    def running_jobs(self) -> list[Job]:
+        """Return the jobs of the node and of its replica."""
+        return [*self.jobs, *(self.database.jobs if self.database is not None else ())]
 
     # Shutdown.
 
@@ -512,8 +467,7 @@ class NodeServer:
 
     async def close(self) -> None:
         """Shut down all components, in an order that keeps the next startup fast."""
-        for task in self._tasks:
-            task.cancel()
+        self.jobs.cancel()
         await self.sql_sessions.close()
         self.frame_server.close()
         self.clients.close()

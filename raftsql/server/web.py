@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from raftsql.api.console.service import Console
     from raftsql.api.http.api import Api
 
-log = logging.getLogger("raftsql.server")
 
 STOP_SECONDS = 1
 """The grace period for running requests when the node stops."""
@@ -134,6 +133,11 @@ class HttpServer:
         self._server = uvicorn.Server(_config(app))
         self._slices = node.frame_server.slices
         self._connections: WeakSet[HttpConnection] = WeakSet()
+        self._handlers = {
+            number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)
+        }
+        self._jobs = node.jobs
+        self._job_name = "monitoring_server" if monitoring_only else "http_server"
         self._task: asyncio.Task[None] | None = None
         self._listener = Listener(node.budget, self._accept)
         self._listener.bind(address, PortKind.CLIENTS, tls)
@@ -152,19 +156,14 @@ class HttpServer:
     def start(self) -> None:
         for service in self._services:
             service.start()
-        handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-        self._task = asyncio.create_task(self._serve(handlers))
+        self._task = self._jobs.run(self._job_name, self._serve).task
         self._listener.start()
 
-    async def _serve(self, handlers: dict[signal.Signals, Any]) -> None:
-        """Run uvicorn. An error in the HTTP server is logged and does not stop the node."""
+    async def _serve(self) -> None:
         # `serve` begins by replacing the signal handlers. The node must keep them, because it
         # serves HTTP until its clients have finished.
-        asyncio.get_running_loop().call_soon(_restore_signal_handlers, handlers)
-        try:
-            await self._server.serve(sockets=[])
-        except Exception:
-            log.exception("the HTTP server has stopped")
+        asyncio.get_running_loop().call_soon(_restore_signal_handlers, self._handlers)
+        await self._server.serve(sockets=[])
 
     async def close(self) -> None:
         # Interrupted responses are expected at shutdown, so do not log them.
@@ -174,7 +173,7 @@ class HttpServer:
         for service in self._services:
             await service.close()
         if self._task is not None:
-            await self._task
+            await asyncio.wait([self._task], timeout=2 * STOP_SECONDS)
         for connection in list(self._connections):
             connection.abort()
 

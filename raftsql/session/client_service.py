@@ -6,7 +6,6 @@ forwards requests to the leader. `api/frames` handles the sockets of drivers.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -31,6 +30,7 @@ from raftsql.session.responses import ResponseQueue
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import Mode
 from raftsql.util.clock import until
+from raftsql.util.jobs import Jobs
 from raftsql_common import frames
 
 if TYPE_CHECKING:
@@ -59,8 +59,6 @@ class ClientService:
         self.activity: ActivityMonitor | None = None
         """The monitor of the clients' work, or None until `attach` is called."""
         self._forwarder: Forwarder | None = None
-        self._expiry_timer: asyncio.TimerHandle | None = None
-        self._liveness_timer: asyncio.TimerHandle | None = None
 
     def attach(self, database: Database, dialer: Dialer | None = None) -> None:
         """Start serving clients. Call this once the node has joined a cluster."""
@@ -68,8 +66,11 @@ class ClientService:
         self._forwarder = Forwarder(database.group, dialer or Dialer(self.authenticator.secret))
         self.request_metrics.now_ms = database.now_ms
         self.activity = ActivityMonitor(database, self.streams, self.request_metrics)
-        self._expire_idle()
-        self._check_liveness()
+
+    def start(self, jobs: Jobs) -> None:
+        """Start the periodic work. Call this after `attach`."""
+        jobs.repeat("cursor_expiry", self._expire_idle, EXPIRE_SECONDS)
+        jobs.repeat("client_liveness", self._check_liveness, LIVENESS_CHECK_SECONDS)
 
     @property
     def database(self) -> Database:
@@ -93,18 +94,12 @@ class ClientService:
     def _expire_idle(self) -> None:
         for stream in self.streams:
             stream.cursors.expire(self.database.now_ms())
-        self._expiry_timer = asyncio.get_running_loop().call_later(
-            EXPIRE_SECONDS, self._expire_idle
-        )
 
     def _check_liveness(self) -> None:
         self.disconnect_unresponsive_nodes()
         self._send_heartbeats()
         if self.activity is not None:
             self.activity.sample()
-        self._liveness_timer = asyncio.get_running_loop().call_later(
-            LIVENESS_CHECK_SECONDS, self._check_liveness
-        )
 
     def _send_heartbeats(self) -> None:
         """Send a heartbeat frame to each node that forwards requests to this node.
@@ -178,9 +173,6 @@ class ClientService:
             stream.responses.put(frame)
 
     def close(self) -> None:
-        for timer in (self._expiry_timer, self._liveness_timer):
-            if timer is not None:
-                timer.cancel()
         if self._forwarder is not None:
             self._forwarder.close()
         self.quotas.close()

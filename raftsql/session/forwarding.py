@@ -23,6 +23,7 @@ from raftsql.replica.database import RaftGroup
 from raftsql.session.metrics import Outcome
 from raftsql.session.responses import outcome_of
 from raftsql.sql.commands import ErrorCode
+from raftsql.util.jobs import spawn
 from raftsql_common import frames
 
 log = logging.getLogger("raftsql.session")
@@ -178,7 +179,7 @@ class Upstream:
         self.is_alive = True
         """Whether the connection is open. The leader discards this connection's transactions and
         cursors when the connection closes."""
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = spawn(self._run())
 
     def forward(self, frame: Forwardable | frames.Pong, client: ForwardingClient) -> None:
         """Assign a client's request a number that is unique on this connection, and queue the

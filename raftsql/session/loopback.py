@@ -20,6 +20,7 @@ from raftsql.auth.authenticator import AuthError, Caller, CallRejected
 from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream, inline_count
 from raftsql.session.responses import ResponseQueue
+from raftsql.util.jobs import spawn
 from raftsql_common.frames import ServerFrame
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo
@@ -101,7 +102,7 @@ class LoopbackStream(AsyncStream):
         batch, self._waiting = self._waiting, []
         stream, service = self._node.stream, self._node.service
         if not service.admission.is_ready or inline_count(batch) < len(batch):
-            self._admitting = self._loop.create_task(self._admit(batch))
+            self._admitting = spawn(self._admit(batch))
             return
         try:
             stream.identity.check()

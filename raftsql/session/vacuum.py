@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from raftsql.engine.files.vacuum import index_in
 from raftsql.replica.database import Database, RequestError
 from raftsql.session.open_requests import Responder
 from raftsql.sql.commands import ErrorCode, encode
+from raftsql.util.jobs import spawn
 from raftsql_common import frames
 
 POLL_SECONDS: Final = 0.5
 """Time after which the client is told how far its VACUUM is."""
-
-_polls: Final[set[asyncio.Task[None]]] = set()
-"""The running polls. The event loop keeps only weak references to tasks."""
 
 
 class VacuumResponder(Responder, kw_only=True):
@@ -26,9 +23,7 @@ class VacuumResponder(Responder, kw_only=True):
 
     def result(self, result: bytes, index: int) -> None:
         if vacuum_index := index_in(result):
-            task = asyncio.create_task(self._poll(vacuum_index))
-            _polls.add(task)
-            task.add_done_callback(_polls.discard)
+            spawn(self._poll(vacuum_index))
         else:
             Responder.result(self, result, index)
 

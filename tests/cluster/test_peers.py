@@ -18,7 +18,7 @@ def attempts_to_hand_over(terms: list[int]) -> int:
         raise TransferFailed("node 2 is still applying earlier writes")
 
     group.transfer_leadership.side_effect = lambda *_, **__: fail()
-    peers = Peers(Mock(), Mock(), Mock(), spawn=lambda coroutine: coroutine.close() or Mock())
+    peers = Peers(Mock(), Mock(), Mock(), Mock(spawn=lambda work: work.close() or Mock()))
     peers._group, peers._me = group, Mock()
     asyncio.run(peers.hand_over())
     return int(group.transfer_leadership.call_count)

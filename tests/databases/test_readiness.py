@@ -13,6 +13,7 @@ from raftsql.databases.catalog import Entry
 from raftsql.databases.control import Report
 from raftsql.databases.supervisor import START_SECONDS, Child, Supervisor
 from raftsql.raft.membership import Member, Membership
+from raftsql.util.jobs import Jobs
 from tests.support.server import parse_settings
 
 VOTER = Member("a:1", "identity")
@@ -21,7 +22,7 @@ VOTER = Member("a:1", "identity")
 def reason(summary: DatabaseSummary, own: Member = VOTER) -> str:
     """Return why node 1 is still starting, if its only other database has this summary."""
     main = Mock(group=Mock(node_id=1, committed_membership=Membership({1: own})))
-    supervisor = Supervisor(main, MagicMock(), lambda: True, Mock())
+    supervisor = Supervisor(main, MagicMock(), lambda: True, Mock(), Jobs())
     child = Mock(entry=Entry("orders", "1", 1), report=Report(summary))
     with patch.object(supervisor, "ready_children", lambda: [child]):
         return supervisor.unready_reason()
@@ -50,8 +51,10 @@ async def test_waits_for_a_copy_as_long_as_it_continues(monkeypatch: pytest.Monk
     monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(Child, "_run", AsyncMock())
     main = Mock(group=Mock(node_id=1, committed_membership=Membership({1: VOTER})))
-    supervisor = Supervisor(main, MagicMock(), lambda: True, Mock())
-    child = Child(Entry("orders", "1", 1, is_ready=True), 1, parse_settings(), Mock(), None, 0)
+    supervisor = Supervisor(main, MagicMock(), lambda: True, Mock(), Jobs())
+    child = Child(
+        Entry("orders", "1", 1, is_ready=True), 1, parse_settings(), Mock(), None, 0, Jobs()
+    )
     supervisor.children["1"] = child
     copying = Report(DatabaseSummary("orders", "1"), is_copying=True)
     leaderless = Report(DatabaseSummary("orders", "1"))

@@ -27,6 +27,7 @@ from raftsql.session.client_stream import ClientStream
 from raftsql.session.forwarding import MAX_MISSED_CHECKS
 from raftsql.session.metrics import Client
 from raftsql.util import time_slices
+from raftsql.util.jobs import Jobs
 from raftsql_common import frames
 from raftsql_common.frames import PREAMBLE, CloseReason, Statement, encode
 from tests.support.grpc_calls import without_users
@@ -138,7 +139,10 @@ async def node(tmp_path: Path) -> AsyncIterator[RunningReplica]:
 async def service(node: RunningReplica) -> AsyncIterator[ClientService]:
     service = ClientService(without_users())
     service.attach(node.database)
+    jobs = Jobs()
+    service.start(jobs)
     yield service
+    jobs.cancel()
     server_of(service).close()
     service.close()
 

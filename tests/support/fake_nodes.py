@@ -26,6 +26,7 @@ from raftsql.net.dialer import Dialer
 from raftsql.net.listener import Listener, PortKind
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
+from raftsql.util.jobs import Jobs
 from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from tests.support.ports import free_port
@@ -149,7 +150,7 @@ class Node:
         await self._serving.aclose()
 
     def links(self) -> PeerLinks:
-        links = PeerLinks(self.me, self)
+        links = PeerLinks(self.me, self, Jobs())
         links.membership_changed(self.members)
         return links
 

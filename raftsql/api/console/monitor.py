@@ -11,7 +11,6 @@ open. A tab that reads slowly receives only the latest state.
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import time
 from collections import deque
@@ -38,11 +37,10 @@ from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import MemberStatus
 from raftsql.sql.access import Role
 from raftsql.util.histogram import BUCKETS
+from raftsql.util.jobs import spawn
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_shell.messages import to_dict
-
-log = logging.getLogger("raftsql.api")
 
 STATUS_TIMEOUT_SECONDS: Final = 1.0
 """Timeout of a status request. After a timeout, the member's previous status is shown."""
@@ -98,9 +96,7 @@ class StatusPoller:
             if node == database.group.node_id:
                 polled.update(self._host.status(), None)
             elif polled.request is None or polled.request.done():
-                polled.request = asyncio.create_task(
-                    _request_status(polled, self._host.bootstrap.me.dialer)
-                )
+                polled.request = spawn(_request_status(polled, self._host.bootstrap.me.dialer))
 
     async def wait(self, seconds: float) -> None:
         running = [m.request for m in self.members.values() if m.request and not m.request.done()]
@@ -316,10 +312,16 @@ class Monitor:
         """The active alerts, keyed by `_alert_key`, which ignores changing numbers in an alert's
         text."""
         self._knows_members = False
+        self._counts: dict[str, int] = {}
 
     def start(self) -> None:
         self._host.peers.observers.append(self)
-        self._tasks = [asyncio.create_task(task()) for task in (self._poll, self._watch_counters)]
+        self._tasks = [
+            self._host.jobs.repeat("console_poll", self._poll, 0).task,
+            self._host.jobs.repeat(
+                "console_events", self._watch_counters, POLL_INTERVAL_SECONDS
+            ).task,
+        ]
 
     async def close(self) -> None:
         if self in self._host.peers.observers:
@@ -356,49 +358,41 @@ class Monitor:
             listener.pending_events.append(_event("timeline", event))
             listener.changed.set()
 
-    async def _watch_counters(self) -> None:
+    def _watch_counters(self) -> None:
         """Record an event whenever a snapshot or compaction counter increases."""
-        before: dict[str, int] = {}
-        while True:
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            database = self._host.database
-            if database is None:
-                continue
-            counts = database.metrics()
-            now = {
-                "installed a snapshot from the leader": counts["snapshots_installed"],
-                "sent a snapshot": counts["snapshots_sent"],
-                "failed to send a snapshot": counts["snapshots_failed"],
-                "compacted its log": counts["raft_log_compactions"],
-            }
-            for text, count in now.items():
-                if before and count > before[text]:
-                    self.record("snapshot", f"node {database.group.node_id} {text}")
-            before = now
+        database = self._host.database
+        if database is None:
+            return
+        counts = database.metrics()
+        now = {
+            "installed a snapshot from the leader": counts["snapshots_installed"],
+            "sent a snapshot": counts["snapshots_sent"],
+            "failed to send a snapshot": counts["snapshots_failed"],
+            "compacted its log": counts["raft_log_compactions"],
+        }
+        for text, count in now.items():
+            if count > self._counts.get(text, count):
+                self.record("snapshot", f"node {database.group.node_id} {text}")
+        self._counts = now
 
     async def _poll(self) -> None:
+        """Poll the members once, at a pace that depends on whether a browser is connected."""
         loop = asyncio.get_running_loop()
-        while True:
-            if not self.listeners:
-                self._has_listener.clear()
-                self._poller.disconnect()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(UNWATCHED_SECONDS):
-                        await self._has_listener.wait()
-            started = loop.time()
-            try:
-                self._poller.poll()
-                # If no browser is waiting, allow the full timeout to avoid false alerts.
-                await self._poller.wait(
-                    SETTLE_SECONDS if self.listeners else STATUS_TIMEOUT_SECONDS
-                )
-                self._publish()
-            except Exception:
-                log.exception("failed to poll the cluster members")
-            if self.listeners:
-                await asyncio.sleep(
-                    max(POLL_INTERVAL_SECONDS / 10, POLL_INTERVAL_SECONDS - (loop.time() - started))
-                )
+        if not self.listeners:
+            self._has_listener.clear()
+            self._poller.disconnect()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(UNWATCHED_SECONDS):
+                    await self._has_listener.wait()
+        started = loop.time()
+        self._poller.poll()
+        # If no browser is waiting, allow the full timeout to avoid false alerts.
+        await self._poller.wait(SETTLE_SECONDS if self.listeners else STATUS_TIMEOUT_SECONDS)
+        self._publish()
+        if self.listeners:
+            await asyncio.sleep(
+                max(POLL_INTERVAL_SECONDS / 10, POLL_INTERVAL_SECONDS - (loop.time() - started))
+            )
 
     def _publish(self) -> None:
         """Send the cluster state to all listeners, unless the poller is disconnected."""
@@ -444,7 +438,7 @@ class Monitor:
         login.listeners.add(listener.changed)
         table_task = None
         if table:
-            table_task = asyncio.create_task(self._follow_table(listener, login, table))
+            table_task = spawn(self._follow_table(listener, login, table))
         try:
             yield b": connected\nretry: 1000\n\n"
             while not login.ended.is_set():

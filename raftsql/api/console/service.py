@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from dataclasses import dataclass
 from time import monotonic
@@ -16,6 +15,7 @@ from raftsql.api.console.admin_calls import AdminCalls
 from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.monitor import Monitor
 from raftsql.api.host import Host
+from raftsql.util.jobs import Job
 
 log = logging.getLogger("raftsql.api")
 
@@ -39,20 +39,14 @@ class Console:
             clock=monotonic,
         )
         self.monitor = Monitor(host, self.logins)
-        self._sweeper: asyncio.Task[None] | None = None
+        self._sweeper: Job | None = None
 
     def start(self) -> None:
-        self._sweeper = asyncio.create_task(self._sweep())
+        self._sweeper = self.host.jobs.repeat(
+            "console_login_expiry", self.logins.sweep, SWEEP_SECONDS
+        )
         self.monitor.start()
         log.info("serving the console at %s", self.host.console_url())
-
-    async def _sweep(self) -> None:
-        while True:
-            await asyncio.sleep(SWEEP_SECONDS)
-            try:
-                await self.logins.sweep()
-            except Exception:
-                log.exception("failed to clean up expired console logins")
 
     async def close(self) -> None:
         if self._sweeper is not None:

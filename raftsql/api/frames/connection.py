@@ -31,6 +31,7 @@ from raftsql.limits.quota import REQUEST_BYTES, QuotaExceeded
 from raftsql.session.client_stream import ClientStream, inline_count
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.metrics import named_client
+from raftsql.util.jobs import spawn
 from raftsql.util.time_slices import TimeSlices
 from raftsql_common import frames
 from raftsql_common.frames import MAX_HANDSHAKE_BYTES, CloseReason, FramingError
@@ -130,7 +131,7 @@ class ClientConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._server.connections.add(self)
-        self._task = asyncio.get_running_loop().create_task(self._serve())
+        self._task = spawn(self._serve())
 
     def data_received(self, data: bytes) -> None:
         if self._state is _State.OPEN:
@@ -364,7 +365,7 @@ class ClientConnection(asyncio.Protocol):
                 self._service.database.flush()
                 self._schedule()
 
-        self._blocker = asyncio.get_running_loop().create_task(wait())
+        self._blocker = spawn(wait())
         return False
 
     # Closing.

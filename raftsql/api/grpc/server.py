@@ -35,6 +35,7 @@ from raftsql.net.listener import Connection
 from raftsql.net.socket_directory import SocketDirectory
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql.util.clock import until
+from raftsql.util.jobs import spawn
 
 log = logging.getLogger("raftsql.api")
 
@@ -223,7 +224,7 @@ class _Splice(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.client = cast(asyncio.Transport, transport)
-        self._connecting = asyncio.create_task(self._connect())
+        self._connecting = spawn(self._connect())
 
     def data_received(self, data: bytes) -> None:
         self._held += data

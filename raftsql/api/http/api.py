@@ -31,6 +31,7 @@ from raftsql.api.host import Host
 from raftsql.api.http import hrana, query
 from raftsql.api.http.exchange import Exchange
 from raftsql.net.http_connections import mark_authenticated
+from raftsql.util.jobs import Job
 from raftsql_driver.errors import Error
 
 log = logging.getLogger("raftsql.api")
@@ -97,7 +98,7 @@ class Api:
         self.ended = asyncio.Event()
         self.sessions = server.sql_sessions
         self._server = server
-        self._supervisor: asyncio.Task[None] | None = None
+        self._supervisor: Job | None = None
         self.endpoints = {
             path: partial(self._serve, endpoint) for path, endpoint in ENDPOINTS.items()
         }
@@ -162,16 +163,16 @@ class Api:
         return await endpoint.serve(exchange, await exchange.body(endpoint.body))
 
     def start(self) -> None:
-        self._supervisor = asyncio.create_task(self._supervise())
+        self._supervisor = self._server.jobs.repeat(
+            "http_timeouts", self._supervise, SUPERVISE_SECONDS
+        )
         settings = self._server.settings
         log.info("serving SQL on http%s://%s", "s" if settings.tls_cert else "", settings.http)
 
-    async def _supervise(self) -> None:
-        """Periodically abort requests whose clients have disconnected or are too slow."""
-        while True:
-            await asyncio.sleep(SUPERVISE_SECONDS)
-            for exchange in self.running:
-                exchange.supervise()
+    def _supervise(self) -> None:
+        """Abort requests whose clients have disconnected or are too slow."""
+        for exchange in self.running:
+            exchange.supervise()
 
     async def close(self) -> None:
         """Stop streaming responses, and roll back open transactions."""

@@ -23,6 +23,7 @@ from raftsql.auth.authenticator import Caller
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession
+from raftsql.util.jobs import spawn
 from raftsql_driver import errors
 
 
@@ -79,7 +80,7 @@ class Exchange:
         Once the body has arrived, start watching for the client to disconnect.
         """
         if self._has_body and self._disconnect is None:
-            self._disconnect = asyncio.create_task(disconnected(self._receive))
+            self._disconnect = spawn(disconnected(self._receive))
             self._disconnect.add_done_callback(self._on_disconnect)
         elif not self._has_body and monotonic() - self._began > BODY_SECONDS:
             self._abort(too_slow())

@@ -42,6 +42,7 @@ from raftsql.replica.files.stores import Stores, open_readers
 from raftsql.replica.files.writeback import freed_in_background
 from raftsql.sql.commands import THROTTLED, Restore, decode_restore, encode
 from raftsql.storage.datadir import DataDir
+from raftsql.util.jobs import spawn
 
 log = logging.getLogger("raftsql.replica")
 
@@ -115,7 +116,6 @@ class DatabaseInstaller:
         self.waiting_for = ""
         """The file or log entry that the installer is waiting for, as shown in the node's
         status."""
-        self._cleaned_at = 0.0
         self._task: asyncio.Task[None] | None = None
         # Delete the partial files of an earlier process. Keep any file that was about to become the
         # database, because it may be the only copy.
@@ -139,7 +139,7 @@ class DatabaseInstaller:
 
     def restore(self, entry: Entry, on_done: RestoreCallback) -> None:
         """Start applying a RESTORE entry, and call `on_done` when the database is replaced."""
-        self._task = asyncio.ensure_future(self._restore(entry, on_done))
+        self._task = spawn(self._restore(entry, on_done))
 
     def cancel_restore(self) -> None:
         """Cancel the running restore before a repair.
@@ -355,20 +355,17 @@ class DatabaseInstaller:
         self._checkpoints.close_database()
         stores.readers.close()
 
-    def remove_unused_files(self, *, leads: bool) -> None:
+    async def remove_unused_files(self, *, leads: bool) -> None:
         """Delete unused snapshots, and the files of failed restores.
 
         The leader keeps its restore files, because it may be about to propose a RESTORE entry. A
         node with unapplied entries also keeps them, because an unapplied entry may refer to a
         restore file.
         """
-        loop, raft_log = asyncio.get_running_loop(), self._node.log
-        if loop.time() - self._cleaned_at < CLEAN_SECONDS:
-            return
-        self._cleaned_at = loop.time()
-        loop.run_in_executor(None, self.snapshots.remove_unused)
+        raft_log = self._node.log
         if not leads and raft_log.applied == raft_log.last.index:
-            loop.run_in_executor(None, self.file_store.remove_unused)
+            await asyncio.to_thread(self.file_store.remove_unused)
+        await asyncio.to_thread(self.snapshots.remove_unused)
 
     def stop(self) -> None:
         self.file_store.stopped = self.snapshots.stopped = True

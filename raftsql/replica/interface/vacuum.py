@@ -13,6 +13,7 @@ from raftsql.replica.transport import Transport
 from raftsql.replica.vacuum import VacuumStatus
 from raftsql.replica.vacuum_round import Finish, Start, VacuumRound
 from raftsql.sql.commands import Done, ErrorCode, Failed
+from raftsql.util.jobs import spawn
 
 
 class Vacuums:
@@ -43,7 +44,7 @@ class Vacuums:
         self._session_expiry.postpone()  # The client's retries need its session.
         if (round_ := self._rounds.get(index)) is None:
             round_ = VacuumRound(self._replica, index, self._rounds)
-            self._tasks[index] = asyncio.create_task(self._run(round_))
+            self._tasks[index] = spawn(self._run(round_))
         round_.polled_ms, task = self._replica.io.now_ms(), self._tasks[index]
         await asyncio.wait([task], timeout=seconds)
         if not task.done():

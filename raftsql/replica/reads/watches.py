@@ -35,6 +35,7 @@ from raftsql.replica.reads.readers import OpenDatabase
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
+from raftsql.util.jobs import spawn
 from raftsql.util.threads import JobThread
 from raftsql.util.time_slices import TimeSlices
 
@@ -245,7 +246,7 @@ class Watches:
 
     def _serve_soon(self) -> None:
         if self._serving is None or self._serving.done():
-            self._serving = asyncio.create_task(self._serve())
+            self._serving = spawn(self._serve())
 
     async def _serve(self) -> None:
         """Respond to the polls that have matching changes, until all others are up to date."""

@@ -9,6 +9,7 @@ from typing import cast
 from raftsql.engine.queries.read_worker import HEADER, Request, decode_response, pack
 from raftsql.replica.reads.fork_server import ForkServer
 from raftsql.replica.reads.worker_pool import WorkerPool
+from raftsql.util.jobs import spawn
 
 
 class WorkerProcess(asyncio.Protocol):
@@ -32,7 +33,7 @@ class WorkerProcess(asyncio.Protocol):
         self._received = bytearray()
         self._is_killed = False
         loop = asyncio.get_running_loop()
-        self._connecting = loop.create_task(loop.create_unix_connection(lambda: self, sock=sock))
+        self._connecting = spawn(loop.create_unix_connection(lambda: self, sock=sock))
 
     def send(self, request: Request) -> None:
         if self._transport is None:

@@ -29,6 +29,7 @@ from raftsql.replica.repair.rules import (
 )
 from raftsql.replica.replica import Replica
 from raftsql.replica.transport import Transport
+from raftsql.util.jobs import spawn
 
 log = logging.getLogger("raftsql.replica")
 
@@ -90,7 +91,7 @@ class RepairRunner:
             self._installer.jobs.cancel()  # No backup or snapshot may be made of corrupt data.
         self._repair.begin(fault)
         log.error("%s", self._repair.reason, exc_info=error)
-        self._task = asyncio.create_task(self._run())
+        self._task = spawn(self._run())
         self._wake()
         return True
 

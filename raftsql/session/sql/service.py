@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from time import monotonic
 from typing import Final
 
@@ -17,8 +15,7 @@ from raftsql.session.sql.session import SqlSession
 from raftsql.session.sql.statements import Parser
 from raftsql.session.sql.store import SqlSessionStore
 from raftsql.sql.access import Role
-
-log = logging.getLogger("raftsql.session")
+from raftsql.util.jobs import Jobs
 
 SWEEP_SECONDS: Final = 1.0
 
@@ -59,17 +56,15 @@ class SqlSessions:
         """Return an empty reservation, to which an API charges a request and its response."""
         return Reservation(self.quota(caller))
 
-    async def run(self) -> None:
-        """Periodically close idle sessions, and the clients of removed or changed users."""
+    def start(self, jobs: Jobs) -> None:
+        jobs.repeat("sql_session_expiry", self._sweep, SWEEP_SECONDS)
+
+    async def _sweep(self) -> None:
+        """Close idle sessions, and the clients of removed or changed users."""
         has_role = self._clients.authenticator.has_role
-        while True:
-            await asyncio.sleep(SWEEP_SECONDS)
-            try:
-                await self.store.expire()
-                for key in [key for key in self._clusters if not has_role(key[0], Role.NONE)]:
-                    await self._clusters.pop(key).close()
-            except Exception:
-                log.exception("cannot close idle SQL sessions")
+        await self.store.expire()
+        for key in [key for key in self._clusters if not has_role(key[0], Role.NONE)]:
+            await self._clusters.pop(key).close()
 
     async def close(self) -> None:
         await self.store.close()

@@ -1,0 +1,75 @@
+"""The schedule on which the leader compares the checksums of all nodes.
+
+The interval is measured from the last verification in the log, so a leader change does not affect
+the schedule. Nodes that differ from the majority repair themselves. After a divergence, the
+verification is repeated with a backoff until all nodes have identical data.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from raftsql.api.grpc.admin_service import AdminService
+from raftsql.replica.database import Database, Health, RequestError
+from raftsql.util.jobs import Jobs, OnError, Outcome
+
+log = logging.getLogger("raftsql.server")
+
+VERIFY_POLL_SECONDS = 1.0
+"""The interval at which a node checks whether a periodic verification is due."""
+
+VERIFY_RETRY_SECONDS = 5
+"""The initial delay in seconds before verifying again after a divergence. The delay doubles after
+each attempt."""
+
+MAX_VERIFY_DOUBLINGS = 10
+
+VERIFY_TIMEOUT_SECONDS = 86_400.0
+"""The timeout of a periodic verification in seconds.
+
+The timeout is long because the nodes throttle their checksums to a tenth of a core.
+"""
+
+
+class PeriodicVerification:
+    """Verifies a database while this node leads. An interval of 0 disables the schedule."""
+
+    def __init__(
+        self, database: Database, admin: AdminService, interval_seconds: Callable[[], float]
+    ) -> None:
+        self._database = database
+        self._admin = admin
+        self._interval_seconds = interval_seconds
+        self._equal_at = 0
+        """The index of the last verification that found identical data on all nodes."""
+        self._attempts = 0
+
+    def start(self, jobs: Jobs) -> None:
+        on_error = OnError(is_costly=True)
+        self._job = jobs.repeat("verification", self._verify, VERIFY_POLL_SECONDS, on_error)
+
+    def _is_due(self) -> bool:
+        repair = self._database.repair
+        seconds = self._interval_seconds()
+        if repair.differed_index > self._equal_at:
+            backoff = VERIFY_RETRY_SECONDS * 2 ** min(self._attempts, MAX_VERIFY_DOUBLINGS)
+            seconds = min(backoff, seconds) if seconds else backoff
+        is_healthy = repair.status().health is Health.HEALTHY
+        if not (seconds and is_healthy and self._database.group.leads):
+            return False
+        return bool(self._job.failure) or repair.seconds_since_verified > seconds
+
+    async def _verify(self) -> Outcome | None:
+        if not self._is_due():
+            return Outcome.NOT_DUE
+        self._attempts += 1
+        try:
+            report = await self._admin.verify(VERIFY_TIMEOUT_SECONDS, throttled=True)
+        except RequestError as error:
+            log.info("periodic verification did not run: %s", error)
+            return Outcome.NOT_DUE
+        if report["equal"] and report["complete"]:
+            self._equal_at = report["index"]
+            self._attempts = 0
+        return None
