@@ -293,6 +293,10 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     """The last Raft term in which the statement may be executed, or 0 for any term. Instead of
     executing the statement, a leader with a later term returns the stored result of an earlier
     attempt, or NOT_APPLIED if no result is stored."""
+    max_wait_ms: Number = 0
+    """For a read that the client can send elsewhere, the milliseconds for which it may wait for the
+    node to catch up. Unless this is 0, a node that can't serve rejects the read instead of
+    forwarding it."""
 
 
 class Fetch(_Strict, frozen=True, tag=2):

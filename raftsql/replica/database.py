@@ -254,6 +254,8 @@ class Database:
 
     def should_forward_read(self, read: Read) -> bool:
         """Return whether this node's database is unusable, or `read` would wait for long."""
+        if read.wait_deadline_ms:
+            return False  # A rejection tells the client to use its other nodes.
         replica = self._replica
         return bool(replica.suspended) or (
             replica.defers_to_leader and replica.reads.would_wait(read)

@@ -178,9 +178,19 @@ class Replica:
         if self.stopped or self.suspended or self.node.removed:
             reason = "the node is shutting down" if self.stopped else self.suspended or REMOVED
             read.reply.rejected(ErrorCode.SHUTTING_DOWN, reason)
+        elif read.wait_deadline_ms and (rejection := self._read_rejection()):
+            read.reply.rejected(*rejection)
         else:
             self.node.expect_readers()
             self.reads.take(read)
+
+    def _read_rejection(self) -> tuple[ErrorCode, str] | None:
+        """Return the reason why clients should read from another node, if there is one."""
+        if self.defers_to_leader:
+            return ErrorCode.OVERLOADED, f"this node {describe_impairment(self.node.impairment)}"
+        if self.known_leader == NO_NODE:
+            return ErrorCode.NOT_LEADER, "no leader is reachable"
+        return None
 
     def change(self, change: Change, done: Callable[[RequestError | None], None]) -> None:
         """Propose a membership change. `done` receives None on success, or else the error."""
@@ -403,11 +413,8 @@ class Replica:
         self.reads.expire(now)
         if self.suspended:
             self.reads.stop(self.suspended)
-        elif self.reads.waiting and self.defers_to_leader:
-            reason = f"this node {describe_impairment(self.node.impairment)}"
-            self.reads.reject_forwardable(ErrorCode.OVERLOADED, reason)
-        elif self.reads.waiting and self.known_leader == NO_NODE:
-            self.reads.reject_forwardable(ErrorCode.NOT_LEADER, "no leader is reachable")
+        elif self.reads.waiting and (rejection := self._read_rejection()):
+            self.reads.reject_forwardable(*rejection)
         self.scheduler.expire(now)
         self._recheck_lock()
 

@@ -198,6 +198,9 @@ class Read(Struct, eq=False):
     observer: RequestObserver | None = None
     is_forwardable: bool = False
     """Whether the read comes from a client, which repeats it if this node can't serve."""
+    wait_deadline_ms: int = 0
+    """For a spread read, the time at which the client would rather use another node than wait for
+    this one to catch up. Otherwise 0."""
     detour: str = ""
     """The reason why the read ran in a worker, for operators."""
     started_ms: int = 0
@@ -643,11 +646,17 @@ class PendingReads:
             read.reply.rejected(error_code, reason)
 
     def _drop_late(self, reads: list[Read], now_ms: int) -> None:
-        late = [read for read in reads if is_abandoned(read, now_ms)]
+        def is_late(read: Read) -> bool:
+            return is_abandoned(read, now_ms) or 0 < read.wait_deadline_ms <= now_ms
+
+        late = [read for read in reads if is_late(read)]
         if late:
-            reads[:] = [read for read in reads if not is_abandoned(read, now_ms)]
+            reads[:] = [read for read in reads if not is_late(read)]
         for read in late:
-            read.reply.rejected(*out_of_time("the read could run", cancelled=read.cancelled))
+            if is_abandoned(read, now_ms):
+                read.reply.rejected(*out_of_time("the read could run", cancelled=read.cancelled))
+            else:
+                read.reply.rejected(ErrorCode.OVERLOADED, "this node did not catch up in time")
 
     def stop(self, reason: str = "the node is shutting down") -> None:
         """Reject all pending reads, because of a shutdown or an unusable database."""

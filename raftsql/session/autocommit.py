@@ -230,6 +230,7 @@ def read_of(
         identity.timeouts(run).statement_ms,
         case_sensitive_like=bool(run.settings & _CASE_SENSITIVE_LIKE),
         is_forwardable=True,
+        wait_deadline_ms=requests.deadline_ms(run.max_wait_ms),
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.raft.messages import Append, Heartbeat, ReadIndexRequest, ReadIndexResponse
+from raftsql.raft.messages import Append, Heartbeat, Impairment, ReadIndexRequest, ReadIndexResponse
 from raftsql.replica import requests
 from raftsql.sql.commands import Consistency, ErrorCode
 from tests.support.replica_harness import ReplicaHarness, command, noop
@@ -249,6 +249,27 @@ def test_follower_returns_waiting_read_once_it_has_lost_the_leader(leader: Repli
     for _ in range(60):
         harness.advance(50)
     assert reply.error_code is ErrorCode.NOT_LEADER
+
+
+@pytest.mark.parametrize("level", [Consistency.SESSION, Consistency.LINEARIZABLE])
+def test_spread_read_stops_waiting_for_lagging_follower(
+    leader: ReplicaHarness, level: Consistency
+) -> None:
+    harness = follower(leader)
+    reply = harness.read(COUNT, level, token=1 << 40, wait_deadline_ms=harness.now + 100)
+    harness.pump()
+    harness.advance(99)
+    assert reply.response_count == 0
+    harness.advance(1)
+    assert reply.error_code is ErrorCode.OVERLOADED
+    assert len(harness.replica.reads) == 0
+
+
+def test_follower_that_cannot_serve_rejects_spread_read(leader: ReplicaHarness) -> None:
+    harness = follower(leader)
+    harness.replica.node.report_condition(Impairment.PAUSED)
+    reply = harness.read(COUNT, Consistency.STALE, wait_deadline_ms=harness.now + 100)
+    assert reply.error_code is ErrorCode.OVERLOADED
 
 
 def test_stop_rejects_every_read_once(leader: ReplicaHarness) -> None:
