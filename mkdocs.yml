@@ -68,6 +68,7 @@ nav:
       - FastAPI: guides/fastapi.md
       - Django: guides/django.md
       - Choosing a transaction mode: guides/transaction-modes.md
+      - Spread reads: guides/spread-reads.md
       - Local reads: guides/local-reads.md
       - SQL over HTTP: guides/http.md
       - SQL over gRPC: guides/grpc.md

@@ -125,6 +125,7 @@ class AddressOptions(TypedDict, total=False):
     transaction_timeout: float | None
     idle_transaction_timeout: float | None
     max_staleness: float | None
+    load_balance_hosts: Literal["disable", "random"] | None
     replica: str | os.PathLike[str] | None
     autocommit: bool | None
     isolation_level: IsolationLevel | None
@@ -170,6 +171,7 @@ class ConnInfo:
     For this option, `statement_timeout` and `transaction_timeout`, 0 selects the server's default.
     """
     max_staleness: float = 0.0
+    load_balance_hosts: str = "disable"
     replica: str = ""
     autocommit: bool | None = None
     isolation_level: IsolationLevel = ""
@@ -188,7 +190,8 @@ class ConnInfo:
     def key(self) -> tuple[Any, ...]:
         """A lookup key for the database. Connections that have equal keys can share streams."""
         tls = (self.sslmode, self.sslrootcert, self.sslcert, self.sslkey)
-        return (self.nodes, self.database, self.user, self.password, self.application_name, tls)
+        login = (self.user, self.password, self.application_name)
+        return (self.nodes, self.load_balance_hosts, self.database, login, tls)
 
     @property
     def tls(self) -> bool:
@@ -395,6 +398,7 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "transaction_timeout": _seconds,
     "idle_transaction_timeout": _seconds,
     "max_staleness": _seconds,
+    "load_balance_hosts": _one_of("disable", "random"),
     "replica": _directory,
     "autocommit": _autocommit,
     "isolation_level": isolation_level,

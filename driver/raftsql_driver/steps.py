@@ -33,6 +33,8 @@ class Request(Struct, eq=False):
     pipelined: Sequence[Wait] = ()
     """Further requests to send immediately after this request. The transport sets the `ticket`
     field of each."""
+    is_spread: bool = False
+    """Whether the request is a read that is `Lost` as soon as its node is suspected."""
 
 
 @dataclass(slots=True)

@@ -65,6 +65,25 @@ def test_request_sees_earlier_writes_and_its_own(local, nodes):
     assert any(results)
 
 
+def test_requests_without_replica_read_from_every_node(database, nodes, monkeypatch):
+    monkeypatch.setitem(database.settings_dict["OPTIONS"], "load_balance_hosts", "random")
+    unused = set(nodes.addresses)
+
+    def view(written):
+        assert read(database) == (written, False)
+        unused.discard(database.connection.node)
+
+    def has_used_all_nodes():
+        ((written,),) = other.execute("UPDATE t SET a = a + 1 RETURNING a")
+        ReadBarrierMiddleware(view)(written)
+        database.close()
+        return not unused
+
+    with closing(nodes.connect()) as other:
+        other.execute("CREATE TABLE t AS SELECT 0 a")
+        wait_until(has_used_all_nodes, "a read on every node")
+
+
 def test_block_sees_its_writes_through_another_alias(local):
     with read_barrier():
         for number in range(1, 21):

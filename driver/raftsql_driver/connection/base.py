@@ -186,9 +186,9 @@ class BaseConnection(Generic[CursorT]):
         """The address of the node that serves session and stale reads, as host:port.
 
         The driver uses the first reachable node in the URL, and switches to another node after a
-        failure.
+        failure. With `load_balance_hosts`, this is the node that the connection chose last.
         """
-        return self._state.cluster.state.routes.home
+        return self._state.visit.node or self._state.cluster.state.routes.home
 
     @property
     def total_changes(self) -> int:

@@ -889,6 +889,8 @@ def connect(
             `"linearizable"`.
         max_staleness (float): Maximum age in seconds of the data that a stale read may return. By
             default, there is no limit.
+        load_balance_hosts (str): `"random"` spreads session and stale reads over all nodes in the
+            URL. With the default, `"disable"`, they go to the first node that is available.
         replica (str | PathLike): The data directory of a node on this host. Session and stale
             reads outside a transaction then run in this process, on that node's database file.
         timeout (float): Maximum duration of a call in seconds, including retries. The default is

@@ -391,6 +391,7 @@ class Executor:
         run = state.make_run(conversion.pack("SELECT 1", None), level)
         result = yield from retries.read(state.cluster.state, run, state.deadline(timeout))
         state.advance_bookmark(result.index)
+        state.visit.end()
 
     def _control(
         self, cursor: AnyCursor, traits: StatementTraits, sql: str, deadline: float

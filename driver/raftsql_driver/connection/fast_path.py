@@ -76,7 +76,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
     if session is not None:
         run.session, run.sequence = session.number, session.next_sequence()
         run.acknowledged = session.acknowledged
-    return traits, retries.next_attempt(cluster, run, deadline), session
+    return traits, retries.next_attempt(cluster, run, deadline, state.visit), session
 
 
 def abandon(attempt: Attempt) -> None:

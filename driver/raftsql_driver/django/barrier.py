@@ -1,4 +1,4 @@
-"""Runs the queries of a request on the local replica, after one round trip to the cluster."""
+"""Runs the queries of a request on any node or a local replica, after one read barrier."""
 
 from __future__ import annotations
 
@@ -45,11 +45,14 @@ def current_block() -> BarrierBlock | None:
 
 @contextmanager
 def read_barrier() -> Iterator[None]:
-    """Run the block's queries as local reads that see every write acknowledged before the block.
+    """Run the block's queries as session reads that see every write acknowledged before it.
 
-    The block applies to every database whose `OPTIONS` include `replica`, unless its `consistency`
-    is `"stale"`. The first query on each database normally waits for one round trip. Queries also
-    see the block's own writes. A query in an open transaction still runs on the cluster.
+    With `load_balance_hosts` in a database's `OPTIONS`, the queries are spread over the nodes. With
+    `replica`, they run in this process. Otherwise they go to the first available node in the URL.
+
+    The block applies to every raftsql database, unless its `consistency` is `"stale"`. The first
+    query on each database normally waits for one round trip. Queries also see the block's own
+    writes. A query in an open transaction still runs on the leader.
 
     Returns:
         A context manager, which also works as a function decorator.

@@ -123,7 +123,7 @@ class Connection(Database.Connection):
         The block's first such query performs the barrier. A query that would begin a serializable
         transaction is not covered, because a session read would run outside that transaction.
         """
-        block = None if self._local is None else current_block()
+        block = current_block()
         if block is None or self.consistency == "stale":
             return None
         transactions = self._transactions

@@ -8,7 +8,8 @@ rules:
    is delayed.
 2. A write that may have been applied is retried with the same sequence number, so the cluster
    applies it only once. If there is no result by the deadline, `OutcomeUnknown` is raised.
-3. A read is idempotent, so it is always retried.
+3. A read is idempotent, so it is always retried. A spread read (see `rotation`) is retried on the
+   leader, which never has to catch up.
 4. In a transaction, only the first statement and COMMIT are retried. See `transaction`.
 5. A statement that may have crashed a leader is not executed again. See `LostLeaders`.
 6. A VACUUM is repeated for as long as the cluster reports progress, even beyond the deadline.
@@ -50,6 +51,7 @@ from raftsql_driver.errors import (
     from_failed,
     suspected_of_crash,
 )
+from raftsql_driver.failover.rotation import MAX_WAIT_MS, Rotation, Visit
 from raftsql_driver.failover.session import KEEP_MS, Routes, WriteSession
 from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
 
@@ -113,6 +115,8 @@ class ClusterState:
     routes: Routes
     clock: Callable[[], float]
     session: WriteSession = field(default_factory=WriteSession)
+    rotation: Rotation | None = None
+    """The nodes over which reads are spread, or None without `load_balance_hosts`."""
 
     def renew(self, session: WriteSession) -> None:
         """Discard a session that may have expired. The next write opens a new session."""
@@ -160,13 +164,16 @@ class Retries:
         pause = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(self.attempts, 10))
         self.attempts += 1
         now = self.state.clock()
+        must_move = request.is_spread and _is_failure_of_node(outcome)
+        if must_move and self.state.rotation is not None:
+            self.state.rotation.exclude(request.node, now)
         if type(outcome) is Lost:
             self.in_doubt |= outcome.sent and not self.idempotent
             self.lost_leaders.add(outcome)
             if outcome.fatal:
                 raise self.final(Unavailable(outcome.reason))
         elif type(outcome) is ErrorResponse:
-            if outcome.error_code not in TRANSIENT:
+            if outcome.error_code not in TRANSIENT and not must_move:
                 raise self.final(from_error_response(outcome))
             if outcome.error_code == ErrorCode.NOT_LEADER:
                 self.state.routes.not_leader(request.node, outcome.leader, now)
@@ -202,6 +209,11 @@ class Retries:
         return unknown
 
 
+def _is_failure_of_node(outcome: Lost | ErrorResponse) -> bool:
+    """Return whether a read has failed because of its node, so that another node may serve it."""
+    return isinstance(outcome, Lost) or outcome.error_code in (*TRANSIENT, ErrorCode.TOO_STALE)
+
+
 def _describe_failure(request: Request, outcome: Lost | ErrorResponse) -> str:
     if isinstance(outcome, ErrorResponse):
         return f"{request.node}: {outcome.message or ErrorCode(outcome.error_code).name}"
@@ -222,13 +234,24 @@ def _timeout_error(request: Request, outcome: Lost | ErrorResponse, previous_fai
     return Unavailable(f"{reason}; no node was available before the timeout expired")
 
 
-def next_attempt(state: ClusterState, run: Run, deadline: float) -> Request:
-    """Return the next request for a statement outside a transaction, and choose its node."""
+def next_attempt(
+    state: ClusterState, run: Run, deadline: float, visit: Visit | None = None
+) -> Request:
+    """Return the next request for a statement outside a transaction, and choose its node.
+
+    A read is spread only if the caller passes its connection's `visit`.
+    """
     now = state.clock()
     run.id, run.timeout_ms = next_id(), budget_ms(deadline - now)
-    routes = state.routes
-    needs_leader = run.sequence or run.consistency < Consistency.SESSION
-    return Request(routes.write_node(now) if needs_leader else routes.home, run, deadline)
+    run.max_wait_ms = 0
+    if not run.sequence and run.consistency >= Consistency.SESSION:
+        if state.rotation is None:
+            return Request(state.routes.home, run, deadline)
+        if visit is not None and (chosen := state.rotation.choose(visit, now)):
+            node, serial = chosen
+            run.max_wait_ms = MAX_WAIT_MS
+            return Request(node, run, deadline, serial, is_spread=True)
+    return Request(state.routes.write_node(now), run, deadline)
 
 
 FirstAttempt: TypeAlias = tuple[Request, Any]
@@ -236,7 +259,7 @@ FirstAttempt: TypeAlias = tuple[Request, Any]
 
 
 def _send_until_result(
-    retries: Retries, run: Run, first: FirstAttempt | None
+    retries: Retries, run: Run, first: FirstAttempt | None, visit: Visit | None = None
 ) -> Steps[tuple[Request, Any]]:
     """Send a statement, retrying until a node returns a result.
 
@@ -245,7 +268,8 @@ def _send_until_result(
     while True:
         if first is None:
             run.max_term = retries.lost_leaders.max_term
-            request = next_attempt(retries.state, run, retries.deadline)
+            request = next_attempt(retries.state, run, retries.deadline, visit)
+            visit = None
             try:
                 outcome = yield request
             except Error as error:  # The handshake failed, but an earlier attempt may have run.
@@ -258,11 +282,16 @@ def _send_until_result(
 
 
 def read(
-    state: ClusterState, run: Run, deadline: float, first: FirstAttempt | None = None
+    state: ClusterState,
+    run: Run,
+    deadline: float,
+    first: FirstAttempt | None = None,
+    *,
+    visit: Visit | None = None,
 ) -> Steps[StatementResult]:
     """Run a read-only statement outside a transaction."""
     retries = Retries(state, deadline, idempotent=True)
-    return unpack_result(*(yield from _send_until_result(retries, run, first)))
+    return unpack_result(*(yield from _send_until_result(retries, run, first, visit)))
 
 
 def write(

@@ -5,7 +5,7 @@ carries the highest sequence number up to which all writes have finished. The cl
 the stored results of those writes.
 
 Writes and linearizable reads go to the leader, if it is known. Session and stale reads go to the
-*home node*, which is the first node that the driver could reach.
+*home node*, which is the first node that the driver could reach, unless `rotation` spreads them.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ while it has requests in flight:
    responds, and is then probed only every `PROBE_INTERVAL_S`.
 2. If the probe has no response after another `SILENCE_S`, the node is *suspected*. The driver opens
    streams to the other nodes, and closes this stream once one of them reports a newer leader.
+   Spread reads move to another node at once.
 3. After `UNRESPONSIVE_S`, the stream closes in any case. The node may be a follower, or only this
    client may have lost its connection to the leader.
 """
@@ -36,6 +37,7 @@ from raftsql_common.frames import (
     MAX_RESPONSE_BYTES,
     PREAMBLE,
     PROTOCOL,
+    Cancel,
     Challenge,
     CloseReason,
     ErrorCode,
@@ -350,6 +352,8 @@ class BaseStream:
         self._pending: dict[int, Ticket] = {}
         self._executing: set[int] = set()
         """The pending requests for which the node has sent `Executing`."""
+        self.spread_reads: set[int] = set()
+        """The requests that don't wait for a suspected node. The transport maintains this set."""
         self.leader, self.term = self.welcome.leader, self.welcome.term
         """The leader's address and the Raft term, as last reported by the node."""
         self._waiting: list[Any] = []
@@ -448,6 +452,16 @@ class BaseStream:
         elif self.liveness is _RESPONSIVE and self._is_probe_due():
             self.liveness, self._last_probe = Liveness.PROBED, next_id()
             self._waiting.append(Validate(self._last_probe, "SELECT 1"))
+        if self.liveness is Liveness.SUSPECTED:
+            self._abandon_spread_reads()
+
+    def _abandon_spread_reads(self) -> None:
+        """Complete the spread reads with `Lost`. Cursors and transactions keep the stream."""
+        for number in self.spread_reads.copy():  # Other threads may add requests.
+            ticket = self._pending.pop(number, None)
+            if ticket is not None and not ticket.done():
+                self._waiting.append(Cancel(number))
+                ticket.set_result(Lost(f"{self.node} is not responding", sent=True))
 
     def _is_probe_due(self) -> bool:
         newest = max(self._pending.copy(), default=0)  # Other threads may add requests.

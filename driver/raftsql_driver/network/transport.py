@@ -3,7 +3,7 @@
 The driver keeps no threads. A thread sends its request and then polls the socket for the response.
 If several threads are waiting, one thread (the *reader*) receives the responses for all threads
 while the other threads sleep. When the reader's own response arrives, the reader wakes another
-thread to take over.
+thread to take over. Only a name lookup and a check of a node (see `rotation`) start a brief thread.
 
 Sending and receiving are short, non-blocking steps under a lock. KeyboardInterrupt almost always
 arrives while a thread is waiting, which leaves the stream intact. If KeyboardInterrupt arrives
@@ -173,6 +173,14 @@ class Stream(BaseStream):
         finally:
             if self._sleepers:
                 self._wake_reader()
+
+    def request_spread(self, frame: Any, deadline: float) -> Any:
+        """Like `request`, but return `Lost` as soon as the node is suspected."""
+        self.spread_reads.add(frame.id)
+        try:
+            return self.request(frame, deadline)
+        finally:
+            self.spread_reads.discard(frame.id)
 
     def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
         """Queue a request for the next message. Its response is delivered to the ticket."""
@@ -570,6 +578,23 @@ class Cluster(BaseCluster):
             with suppress(Error):  # A rejected login must not fail a request to another node.
                 self.open(node, min(deadline, monotonic() + ASK_S))
 
+    def start_check(self, node: str) -> None:
+        thread = threading.Thread(
+            target=self._check, args=[node], name="raftsql check", daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError:  # The interpreter is shutting down, or has too many threads.
+            self.finish_check(node, None)
+
+    def _check(self, node: str) -> None:
+        outcome = None
+        try:
+            with suppress(Error):  # The node has rejected the handshake.
+                outcome = self.request(self.check_request(node))
+        finally:
+            self.finish_check(node, outcome)
+
     def wake_retries(self) -> None:
         self._leader_reports += 1
 
@@ -591,6 +616,8 @@ class Cluster(BaseCluster):
                     return outrun(step.node)
                 stream = opened
             step.serial = stream.serial
+        if step.is_spread:
+            return stream.request_spread(step.frame, step.deadline)
         if not step.pipelined:
             return stream.request(step.frame, step.deadline)
         ticket = ThreadTicket()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftsql_common import platform, routing
 from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_common.platform import monotonic
-from raftsql_driver.errors import AuthenticationFailed, Unavailable
+from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
 from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import (
@@ -344,6 +344,7 @@ class AsyncCluster(BaseCluster):
         """The races of the tasks in `_opening`."""
         self._leader_handshakes: dict[str, asyncio.Timeout] = {}
         """The scopes that abandon the handshakes with possible leaders, by address."""
+        self._checks: set[asyncio.Task[Any]] = set()
         self._closer: asyncio.TimerHandle | None = None
         self._polled_at = 0.0
         self._closing: asyncio.Task[None] | None = None
@@ -373,7 +374,7 @@ class AsyncCluster(BaseCluster):
         if self._closer is not None:
             self._closer.cancel()
         opening, self._opening = self._opening, {}  # Later requests open new streams.
-        for task in opening.values():
+        for task in (*opening.values(), *self._checks):
             task.cancel()
         for stream in list(self.streams.values()):
             await stream.close()
@@ -472,6 +473,23 @@ class AsyncCluster(BaseCluster):
             if self.has_other_leader(node):
                 self._leader_handshakes.pop(node).reschedule(self.loop.time())
 
+    def start_check(self, node: str) -> None:
+        task = self.loop.create_task(self._check(node))
+        self._checks.add(task)
+        task.add_done_callback(partial(self._check_ended, node))
+
+    async def _check(self, node: str) -> Any:
+        with suppress(Error):  # The node has rejected the handshake.
+            return await self.request(self.check_request(node))
+
+    def _check_ended(self, node: str, task: asyncio.Task[Any]) -> None:
+        self._checks.remove(task)
+        outcome = None
+        try:
+            outcome = None if task.cancelled() else task.result()
+        finally:
+            self.finish_check(node, outcome)
+
     def wake_retries(self) -> None:
         self._drop_deposed()
         self._leader_reported.set()
@@ -494,6 +512,10 @@ class AsyncCluster(BaseCluster):
         step.serial = stream.serial
         future: asyncio.Future[Any] = self.loop.create_future()
         stream.submit(step.frame, future)
+        if step.is_spread:
+            number = step.frame.id
+            stream.spread_reads.add(number)
+            future.add_done_callback(lambda _: stream.spread_reads.discard(number))
         self.awaited[future] = step.deadline, stream, step.frame.id
         if self._deadline_timer is None or step.deadline - monotonic() < COARSE_S:
             self._set_timer(future, step.deadline)

@@ -220,8 +220,12 @@ class TransactionControl:
         elif current is not None and traits.locks:
             yield from self._acquire_write_lock(current, deadline)
         if current is None:
-            send = retries.read if traits.reads else retries.write
-            return (yield from send(self._state.cluster.state, run, deadline))
+            state = self._state
+            if not traits.reads:
+                return (yield from retries.write(state.cluster.state, run, deadline))
+            # With overrides, a query must run on the node whose schema the driver has checked.
+            visit = None if state.features.overrides else state.visit
+            return (yield from retries.read(state.cluster.state, run, deadline, visit=visit))
         try:
             return (yield from current.execute(run, deadline, reads=traits.reads))
         finally:
