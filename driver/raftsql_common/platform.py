@@ -290,6 +290,29 @@ if sys.platform != "win32":
         with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
             file.write("1000")
 
+    class Allocator:
+        """Controls when glibc returns freed memory to the system. Other allocators decide alone."""
+
+        _M_TRIM_THRESHOLD: Final = -1
+        _M_MMAP_THRESHOLD: Final = -3
+
+        def __init__(self) -> None:
+            import ctypes  # Imported here because the driver doesn't need it.
+
+            library = ctypes.CDLL(None)
+            self._glibc = library if hasattr(library, "malloc_trim") else None
+
+        def retain(self, max_bytes: int) -> None:
+            """Keep up to `max_bytes` of freed memory, because getting it back costs page faults."""
+            if self._glibc is not None:
+                self._glibc.mallopt(self._M_TRIM_THRESHOLD, max_bytes)
+                self._glibc.mallopt(self._M_MMAP_THRESHOLD, 1 << 20)
+
+        def trim(self) -> None:
+            """Return all freed memory."""
+            if self._glibc is not None:
+                self._glibc.malloc_trim(0)
+
     def written_bytes() -> int:
         """Return how much this process has written to disks, including pages that are still dirty.
 

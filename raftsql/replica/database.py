@@ -66,6 +66,7 @@ from raftsql.replica.interface.status import (
 from raftsql.replica.interface.vacuum import Vacuums
 from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.reads.memory_budget import MemoryBudget
 from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
 from raftsql.replica.repair.rules import Report
 from raftsql.replica.requests import (
@@ -199,7 +200,7 @@ class Database:
         loop.log_compaction.limits = limits.log
         loop.timeout_policy = limits.timeouts
         loop.read_executor.pool.max_running = limits.max_read_workers
-        loop.read_executor.pool.max_memory_bytes = limits.max_read_memory_bytes
+        loop.read_executor.pool.memory = MemoryBudget(limits.max_read_memory_bytes)
         loop.disk_space.min_free_bytes = limits.min_free_bytes
         loop.disk_space.shares = limits.disk_shares
 

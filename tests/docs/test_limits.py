@@ -72,12 +72,12 @@ CONSTANTS = {
     "Partly fetched results and read-only transactions": (
         "raftsql.replica.reads.worker_pool.MAX_HELD"
     ),
-    "Workers with open snapshots": "raftsql.replica.reads.worker_pool.MAX_WORKERS",
+    "Workers with open snapshots": "raftsql.replica.reads.memory_budget.MAX_WORKERS",
     "WAL growth caused by overlapping snapshots": (
         "raftsql.replica.checkpoints.rules.MAX_WASTED_BYTES"
     ),
     "Partly fetched results per transaction": "raftsql.replica.reads.worker_pool.MAX_CURSORS",
-    "Memory of partly fetched results": "raftsql.replica.reads.worker_pool.SMALL_WORKER_BYTES",
+    "Memory of partly fetched results": "raftsql.replica.reads.memory_budget.SMALL_WORKER_BYTES",
     "Size of the recorded changes of one transaction": "raftsql.engine.changes.MAX_ENTRY_BYTES",
     "Retention of recorded changes": (
         "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"

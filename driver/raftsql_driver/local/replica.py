@@ -83,7 +83,10 @@ PROGRESS_STEPS: Final = 10_000
 INLINE_SECONDS: Final = 0.002
 """Maximum time for which a query may run in an event loop, before it is restarted in a thread."""
 
-MAX_STATEMENTS: Final = 256
+CACHE_BYTES: Final = 16 << 20
+"""Maximum size of a connection's page cache. Each commit empties it, so it seldom fills."""
+
+MAX_STATEMENTS: Final = 512
 """Maximum number of entries in each cache of compiled statements, columns and fast statements."""
 
 FORK_WAIT_SECONDS: Final = 1.0
@@ -407,6 +410,7 @@ class Reader:
             connection.config(option, setting)
         for pragma, value in sqlite_config.PRAGMAS.items():
             connection.execute(f"PRAGMA {pragma} = {value}").fetchall()
+        connection.pragma("cache_size", -(CACHE_BYTES >> 10))
         connection.authorizer = self._authorize
         connection.set_progress_handler(self._must_stop, PROGRESS_STEPS)
 

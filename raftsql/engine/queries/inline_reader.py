@@ -24,7 +24,7 @@ from raftsql.engine.queries.reader import (
     ReadCancelled,
     Reader,
 )
-from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
+from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
 from raftsql.sql.admission import MAX_LENGTH
@@ -159,7 +159,7 @@ class InlineReader(Reader):
         is_plain = self._checked_texts.get(sql)
         if is_plain is None:
             is_plain = has_plain_text(sql, self._expensive_tables)
-            if len(self._checked_texts) >= STATEMENT_CACHE_SIZE:
+            if len(self._checked_texts) >= QUERY_CACHE_SIZE:
                 self._checked_texts.clear()
             if len(sql) <= MAX_PLAIN_CHARACTERS:
                 self._checked_texts[sql] = is_plain

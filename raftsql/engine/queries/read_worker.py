@@ -41,6 +41,27 @@ from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql_common import platform
 
+LARGE_CACHE_BYTES: Final = 32 << 20
+"""Maximum size of a page cache. Each commit empties it, so it mainly helps a query that visits
+pages more than once, such as a join."""
+
+SMALL_CACHE_BYTES: Final = 2 << 20
+"""The size of a page cache when memory is scarce."""
+
+CACHES_PER_QUERY: Final = 4
+"""The memory that a query may take with a large cache, in multiples of the cache's size. Each of
+its sorts may take as much as the cache."""
+
+MAX_STATEMENT_BYTES: Final = 8 << 20
+"""Maximum memory of the prepared statements that a connection keeps for its next read view."""
+
+_allocator: Final = platform.Allocator()
+
+
+def large_cache_bytes(max_memory_bytes: int) -> int:
+    """Return the size of a large page cache in a worker with the given memory limit."""
+    return min(LARGE_CACHE_BYTES, max_memory_bytes // 32)
+
 
 class _Message(msgspec.Struct, array_like=True):
     pass
@@ -58,6 +79,7 @@ class Query(_Message, tag=10):
     in_transaction: bool
     """Whether to keep the read view for further queries, until `CloseView`."""
     case_sensitive_like: bool = False
+    cache_size_bytes: int = LARGE_CACHE_BYTES
 
 
 class Fetch(_Message, tag=11):
@@ -66,6 +88,7 @@ class Fetch(_Message, tag=11):
     view: int
     cursor: int
     max_rows: int
+    cache_size_bytes: int
 
 
 class CloseCursor(_Message, tag=12):
@@ -86,7 +109,11 @@ class Interrupt(_Message, tag=14):
     """
 
 
-Request = Query | Fetch | CloseCursor | CloseView | Interrupt
+class DropCaches(_Message, tag=15):
+    """A request to give back all memory that the open read views don't need."""
+
+
+Request = Query | Fetch | CloseCursor | CloseView | Interrupt | DropCaches
 
 
 class Rows(_Message, tag=20):
@@ -123,7 +150,9 @@ class Response(_Message):
     is_usable: bool
     """False if the worker has lost its read view or run out of memory."""
     memory_bytes: int
-    """The number of bytes of memory that SQLite holds in the worker until the next request."""
+    """The memory that SQLite holds in the worker until the next request, without cached pages."""
+    cache_bytes: int
+    """The cached pages, and the memory that SQLite has freed but the process may still have."""
 
 
 HEADER: Final = struct.Struct(">I")
@@ -158,6 +187,27 @@ class _View:
         self.position: Position | None = None
         """The position of the read view, while a transaction keeps it."""
         self.cursors: dict[int, LocalCursor] = {}
+        self._cache_size_bytes = 0
+        self._measured_misses = 0
+
+    def resize_cache(self, size_bytes: int) -> None:
+        if size_bytes != self._cache_size_bytes:
+            self.reader.control(f"PRAGMA cache_size = -{size_bytes >> 10}", can_cache=False)
+            self._cache_size_bytes = size_bytes
+
+    def cached_bytes(self) -> int:
+        """Return the size of the cached pages. Open cursors may pin more than the cache holds."""
+        used, _ = self.reader.connection.status(apsw.SQLITE_DBSTATUS_CACHE_USED)
+        return min(used, self._cache_size_bytes)
+
+    def has_excess_statements(self) -> bool:
+        """Check `MAX_STATEMENT_BYTES`. That visits all statements, so wait for several new ones."""
+        connection = self.reader.connection
+        misses = connection.cache_stats()["misses"]
+        if misses < self._measured_misses + 16:
+            return False
+        self._measured_misses = misses
+        return connection.status(apsw.SQLITE_DBSTATUS_STMT_USED)[0] > MAX_STATEMENT_BYTES
 
 
 class QueryWorker:
@@ -173,7 +223,7 @@ class QueryWorker:
         """Unused connections, keyed by their case_sensitive_like setting (see
         `raftsql.engine.statements.like`). Opening a connection takes as long as many queries."""
         self._latest: _View | None = None
-        """The only open read view that may have cached pages."""
+        """The only connection that may have cached pages."""
         self._numbers = count(1)
 
     def handle(self, request: Request) -> Response | None:
@@ -194,6 +244,8 @@ class QueryWorker:
                 pass
             case Interrupt():
                 pass  # The query, if it was still running, stopped when this message arrived.
+            case DropCaches():
+                self._drop_caches()
             case _:
                 assert_never(request)
         return None
@@ -201,6 +253,18 @@ class QueryWorker:
     def close(self) -> None:
         for view in (*self.views.values(), *self._spare.values()):
             view.reader.close()
+
+    def _drop_caches(self) -> None:
+        self._switch_to(None)
+        while self._spare:
+            self._spare.popitem()[1].reader.close()
+        _allocator.trim()
+        apsw.memory_high_water(True)
+
+    def _switch_to(self, view: _View | None) -> None:
+        if self._latest is not None and self._latest is not view:
+            self._latest.reader.connection.release_memory()
+        self._latest = view
 
     def _respond(self, request: Query | Fetch) -> Response:
         outcome: Rows | Failed | Unavailable | Corrupted
@@ -215,11 +279,13 @@ class QueryWorker:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
         self._release_if_unused(request.view)
         view, is_usable = self.views.get(request.view), not is_out_of_memory(outcome)
+        held = apsw.memory_used() - (self._latest.cached_bytes() if self._latest else 0)
+        cached = apsw.memory_high_water() - held
         if view is None or view.position is None:
-            return Response(outcome, ORIGIN, view is not None, is_usable, apsw.memory_used())
+            return Response(outcome, ORIGIN, view is not None, is_usable, held, cached)
         # SQLite rolls a transaction back after some errors. Its next query would see newer rows.
         is_usable &= view.reader.connection.in_transaction
-        return Response(outcome, view.position, True, is_usable, apsw.memory_used())
+        return Response(outcome, view.position, True, is_usable, held, cached)
 
     def _view_for(self, request: Query | Fetch) -> _View:
         """Return the read view in which to run `request`."""
@@ -231,38 +297,55 @@ class QueryWorker:
                 reader = Reader(self._path, vfs=self._vfs, case_sensitive_like=mode, in_worker=True)
                 self._spare[mode] = _View(reader, case_sensitive_like=mode)
             view = self.views[request.view] = self._spare.pop(mode)
-        if self._latest is not None and self._latest is not view:
-            self._latest.reader.connection.release_memory()
-        self._latest = view
+        self._switch_to(view)
         return view
 
     def _execute(self, view: _View, request: Query | Fetch) -> Rows | Failed:
         reader = view.reader
-        limits = PageLimits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         if isinstance(request, Query):
             if request.in_transaction and view.position is None:
                 reader.open_view()
                 view.position = reader.position()
-            sql, parameters, counters = request.sql, request.parameters, request.counters
-            page = reader.first(sql, parameters, counters, limits, request.permissions)
-            return _outcome(view, page, next(self._numbers))
+            return _outcome(view, self._first_page(view, request), next(self._numbers))
+        limits = PageLimits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         cursor = view.cursors.pop(request.cursor)
         try:
+            view.resize_cache(request.cache_size_bytes)
             return _outcome(view, reader.next(cursor, limits), request.cursor)
         finally:
             if request.cursor not in view.cursors:
                 cursor.close()
+
+    def _first_page(self, view: _View, query: Query) -> Page | Failed:
+        """Run a query. If it needs much memory, start again with a small cache and small sorts."""
+        if query.cache_size_bytes > SMALL_CACHE_BYTES:
+            limit = apsw.memory_used() + CACHES_PER_QUERY * query.cache_size_bytes
+            view.resize_cache(query.cache_size_bytes)
+            try:
+                return _run(view, query, lambda: self._interrupted() or apsw.memory_used() > limit)
+            except ReadCancelled:
+                if self._interrupted() or not view.reader.connection.in_transaction:
+                    raise
+        view.resize_cache(SMALL_CACHE_BYTES)
+        return _run(view, query, self._interrupted)
 
     def _release_if_unused(self, number: int) -> None:
         view = self.views.get(number)
         if view is None or view.position is not None or view.cursors:
             return
         del self.views[number]
-        if view is self._latest:
-            self._latest = None
         view.reader.end_transaction()
-        if self._spare.setdefault(view.case_sensitive_like, view) is not view:
+        if view.case_sensitive_like in self._spare or view.has_excess_statements():
+            if view is self._latest:
+                self._latest = None
             view.reader.close()
+        else:
+            self._spare[view.case_sensitive_like] = view
+
+
+def _run(view: _View, query: Query, expired: Expired) -> Page | Failed:
+    limits = PageLimits(query.max_rows, MAX_PAGE_BYTES, expired)
+    return view.reader.first(query.sql, query.parameters, query.counters, limits, query.permissions)
 
 
 def _outcome(view: _View, page: Page | Failed, number: int) -> Rows | Failed:
@@ -312,6 +395,9 @@ def receive(source: socket.socket, size: int) -> bytearray:
 
 
 def _limit_memory(max_bytes: int) -> None:
-    # SQLite's heap limit works on every system. Leave half of the memory for encoding the result.
-    apsw.hard_heap_limit(max_bytes // 2)
+    # SQLite's heap limit works on every system. A query gets half of the memory, in addition to
+    # what a large cache adds. The rest is for encoding the result.
+    cache_bytes = large_cache_bytes(max_bytes)
+    apsw.hard_heap_limit(max_bytes // 2 + CACHES_PER_QUERY * (cache_bytes - SMALL_CACHE_BYTES))
     platform.limit_memory(max_bytes)
+    _allocator.retain(2 * cache_bytes)  # SQLite frees its cached pages after each commit.

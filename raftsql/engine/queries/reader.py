@@ -32,7 +32,7 @@ from raftsql.engine.errors import (
 from raftsql.engine.functions.registry import FunctionHost
 from raftsql.engine.sqlite import connection, system_tables
 from raftsql.engine.sqlite.authorizer import DENY, OK, authorize_query, uses_of
-from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE, ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, ConnectionKind, open_connection
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements import like
 from raftsql.raft.messages import Position
@@ -529,7 +529,7 @@ class Reader:
         if not cursor.is_explain and not (reads and described):
             raise _NotOneQuery("the statement is not a query, so it cannot run as a read")
         connection.hide_local_details(cursor, sql)
-        if len(self._columns_by_text) >= STATEMENT_CACHE_SIZE:
+        if len(self._columns_by_text) >= QUERY_CACHE_SIZE:
             self._columns_by_text.clear()
             self._current_texts.clear()
         self._columns_by_text[sql] = _columns(described)

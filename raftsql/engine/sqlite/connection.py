@@ -52,6 +52,9 @@ STATEMENT_CACHE_SIZE: Final = 128
 """The number of prepared statements cached per connection. Preparing a statement costs as much as
 five small inserts. APSW searches the cache linearly, so a much larger cache is slower."""
 
+QUERY_CACHE_SIZE: Final = 512
+"""The same for a reader. A few pages of an ORM application have over 128 different queries."""
+
 OPEN_BUSY_TIMEOUT_MS: Final = 5_000
 """Maximum time to wait for another process to unlock the file when opening the writer
 connection."""
@@ -197,12 +200,13 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
 
     Readers use the system's clock and random numbers, because they do not change any data.
     """
+    is_reader = kind is ConnectionKind.READER
     mode = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
     connection = apsw.Connection(
         str(path),
-        flags=apsw.SQLITE_OPEN_READONLY if kind is ConnectionKind.READER else mode,
+        flags=apsw.SQLITE_OPEN_READONLY if is_reader else mode,
         vfs=vfs or None,
-        statementcachesize=STATEMENT_CACHE_SIZE,
+        statementcachesize=QUERY_CACHE_SIZE if is_reader else STATEMENT_CACHE_SIZE,
     )
     with _closing_on_error(connection):
         _configure(connection, kind)

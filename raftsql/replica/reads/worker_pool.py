@@ -5,12 +5,12 @@ share one read view, and run one after another. SQLite can't move a read view to
 so a read view stays in one worker, and a worker runs one query at a time. Three rules follow:
 
 * A worker's read views belong to one user, so killing it harms no other user.
-* A new read view gets a worker to itself, as long as its user's share of `MAX_WORKERS` lasts.
+* A new read view gets a worker to itself, as long as its user's share of the workers lasts.
 * After that, it goes to the worker with the fewest read views that is not running a query. Its
   first query therefore never waits for a neighbor's query, but its later ones may.
 
 Running reads, workers and held read views follow the rule of each user's quota (`share_left`). A
-read that exceeds a limit waits, in order.
+read that exceeds a limit waits, in order. The `MemoryBudget` limits the workers and their caches.
 
 When a client abandons a read, the pool responds immediately and interrupts the worker. A worker
 that is stuck in a single SQLite step doesn't notice the interrupt, and is killed after a grace
@@ -36,6 +36,7 @@ from raftsql.engine.queries.read_worker import Corrupted, Request, Response, Row
 from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerCursor
 from raftsql.engine.transactions.read_set import ReadSet, RecordedRead
 from raftsql.raft.messages import ORIGIN
+from raftsql.replica.reads.memory_budget import MemoryBudget, Usage
 from raftsql.replica.requests import Read, is_abandoned, out_of_time
 from raftsql.sql.access import Access, share_left
 from raftsql.sql.commands import ErrorCode, Failed
@@ -47,26 +48,17 @@ MAX_RUNNING: Final = 16
 MAX_MEMORY_BYTES: Final = 1 << 30
 """Default for the memory limit of a worker."""
 
-MAX_WORKERS: Final = 80
-"""Number of workers beyond which read views share workers.
-
-A worker takes about ten times the memory of a further connection.
-"""
-
 MAX_HELD: Final = 1_024
 """Maximum number of read views that stay open between requests."""
 
 MAX_CURSORS: Final = 8
 """Maximum number of partly read results in one transaction."""
 
-SMALL_WORKER_BYTES: Final = 8 << 20
-"""Memory use in bytes above which a worker with open read views counts as large.
-
-All large workers together may use at most `max_memory_bytes` between their queries.
-"""
-
 GRACE_MS: Final = 1_000
 """Time between interrupting a worker and killing it."""
+
+CACHE_IDLE_MS: Final = 1_000
+"""Time after which a worker whose read views are all idle drops its caches."""
 
 IDLE_MS: Final = 30_000
 """Time after which an unused worker exits."""
@@ -82,16 +74,13 @@ class Worker(Protocol):
 
 
 @dataclass(eq=False)
-class _Host:
+class _Host(Usage):
     """A worker, and the read views that it hosts."""
 
     worker: Worker
-    user: int = 0
     views: dict[ReadView, None] = field(default_factory=dict)
     unsent: list[Request] = field(default_factory=list)
     """The requests that wait for the end of the running query, which any request would stop."""
-    memory_bytes: int = 0
-    """The worker's memory use after its last response, less that of read views closed since."""
 
 
 class _State(Enum):
@@ -212,8 +201,7 @@ class WorkerPool:
         self._respond = respond
         self._fail = fail
         self.max_running = MAX_RUNNING
-        self.max_workers = MAX_WORKERS
-        self.max_memory_bytes = MAX_MEMORY_BYTES
+        self.memory = MemoryBudget(MAX_MEMORY_BYTES)
         self._numbers = count(1)
         self._at_limit = _Queue()
         """The jobs that wait until their read view may be held."""
@@ -225,8 +213,8 @@ class WorkerPool:
         self._held_by: Counter[int] = Counter()
         self._hosts: dict[Worker, _Host] = {}
         """The workers that have a read view or a running job."""
-        self._idle: dict[Worker, int] = {}
-        """The other workers, each with the time at which it became idle."""
+        self._idle: dict[Worker, _Host] = {}
+        """The other workers, in the order in which they became idle."""
         self._is_paused = False
         self.kills = 0
         """Number of workers that ignored an interrupt, ran out of memory or crashed."""
@@ -341,15 +329,20 @@ class WorkerPool:
 
     def _start(self, job: _Job) -> None:
         read, view = job.read, job.view
-        max_rows = read.page_rows or MAX_PAGE_ROWS
-        request: Request
-        if job.cursor is not None:
-            request = read_worker.Fetch(view.number, job.cursor.number, max_rows)
-        elif len(view.running) >= MAX_CURSORS:
+        if job.cursor is None and len(view.running) >= MAX_CURSORS:
             raise ReadBusy(
                 f"too many partly read results in this transaction (maximum {MAX_CURSORS});"
                 " finish or close one"
             )
+        if view.host is None:
+            view.host = self._choose_host(view.user)
+            view.host.views[view] = None
+        self._running[view.host] = job
+        max_rows = read.page_rows or MAX_PAGE_ROWS
+        cache_size = self.memory.cache_size(view.host, self._hosts.values(), len(self._running))
+        request: Request
+        if job.cursor is not None:
+            request = read_worker.Fetch(view.number, job.cursor.number, max_rows, cache_size)
         else:
             permissions = self._access().permissions(read.counters.user)
             request = read_worker.Query(
@@ -361,11 +354,8 @@ class WorkerPool:
                 max_rows,
                 view.is_transaction,
                 read.case_sensitive_like,
+                cache_size,
             )
-        if view.host is None:
-            view.host = self._choose_host(view.user)
-            view.host.views[view] = None
-        self._running[view.host] = job
         read.started_ms = job.started_ms = self._now_ms()
         view.host.worker.send(request)
 
@@ -376,12 +366,13 @@ class WorkerPool:
         limit on running reads bounds that excess.
         """
         own = [host for host in self._hosts.values() if host.user == user]
-        if not self._has_share(len(own), len(self._hosts), self.max_workers):
+        if not self._has_share(len(own), len(self._hosts), self.memory.max_workers):
             free = [host for host in own if host not in self._running]
             if free:
                 return min(free, key=lambda host: len(host.views))
-        worker = self._idle.popitem()[0] if self._idle else self._start_worker()
-        host = self._hosts[worker] = _Host(worker, user)
+        host = self._idle.popitem()[1] if self._idle else _Host(self._start_worker())
+        host.user = user
+        self._hosts[host.worker] = host
         return host
 
     def _tell(self, host: _Host, request: Request) -> None:
@@ -398,8 +389,11 @@ class WorkerPool:
         host = self._hosts[worker]
         job = self._running.pop(host)
         view, outcome = job.view, response.outcome
+        has_grown = response.memory_bytes + response.cache_bytes > host.total_bytes
         view.memory_bytes += response.memory_bytes - host.memory_bytes
         host.memory_bytes = response.memory_bytes
+        host.cache_bytes = response.cache_bytes
+        host.used_ms = self._now_ms()
         while host.unsent:
             worker.send(host.unsent.pop(0))
         if view.state is _State.CLOSED:
@@ -418,8 +412,8 @@ class WorkerPool:
             self._kill(worker, "a query in its worker process ran out of memory or disk space")
         self._finish(job, outcome)
         self.release_unused(view)
-        if host.memory_bytes > SMALL_WORKER_BYTES:
-            self._limit_held_memory()
+        if has_grown or host.is_large:
+            self._limit_memory()
         self.dispatch()
 
     def _finish(self, job: _Job, outcome: Rows | Failed | Unavailable | Corrupted) -> None:
@@ -481,7 +475,7 @@ class WorkerPool:
         return Failed(
             ErrorCode.SQL,
             apsw.SQLITE_NOMEM,
-            f"out of memory: the query exceeded its limit of {self.max_memory_bytes >> 20} MiB, of"
+            f"out of memory: the query exceeded its limit of {self.memory.max_bytes >> 20} MiB, of"
             " which SQLite can use half; process less data in each query, or increase the node's"
             " max_read_memory_bytes setting",
         )
@@ -518,10 +512,17 @@ class WorkerPool:
                 self.kills += 1
                 self._kill(host.worker, "a query in its worker process could not be interrupted")
         self._expire_waiting(now_ms)
-        for worker in [w for w, since_ms in self._idle.items() if now_ms - since_ms > IDLE_MS]:
-            del self._idle[worker]
-            worker.kill()
+        self._expire_idle(now_ms)
         self.dispatch()
+
+    def _expire_idle(self, now_ms: int) -> None:
+        for host in list(self._idle.values()):
+            if now_ms - host.used_ms > IDLE_MS:
+                self._forget(host.worker)
+        for host in self._hosts.values():
+            is_idle = host not in self._running and now_ms - host.used_ms > CACHE_IDLE_MS
+            if is_idle and host.cache_bytes:
+                self._drop_caches(host)
 
     def _interrupt(self, host: _Host, job: _Job) -> None:
         job.kill_at_ms = self._now_ms() + GRACE_MS
@@ -570,18 +571,19 @@ class WorkerPool:
     def _hold_if_next(self, view: ReadView) -> bool:
         return view.user not in self._at_limit and self._hold(view)
 
-    def _limit_held_memory(self) -> None:
-        """Kill large workers until the rest fit, starting with the user who has the most memory."""
-        while True:
-            large = [h for h in self._hosts.values() if h.memory_bytes > SMALL_WORKER_BYTES]
-            by_user: Counter[int] = Counter()
-            for host in large:
-                by_user[host.user] += host.memory_bytes
-            if by_user.total() <= self.max_memory_bytes:
-                return
-            largest = max(large, key=lambda host: (by_user[host.user], host.memory_bytes))
+    def _limit_memory(self) -> None:
+        while largest := self.memory.worker_to_kill(self._all_hosts()):
             self.kills += 1
             self._kill(largest.worker, "the open results together exceed max_read_memory_bytes")
+        for host in self.memory.caches_to_drop(self._all_hosts()):
+            self._drop_caches(host)
+
+    def _all_hosts(self) -> list[_Host]:
+        return [*self._hosts.values(), *self._idle.values()]
+
+    def _drop_caches(self, host: _Host) -> None:
+        host.cache_bytes = 0
+        self._tell(host, read_worker.DropCaches())
 
     def close_cursor(self, cursor: WorkerCursor) -> None:
         view = cursor.view
@@ -636,7 +638,7 @@ class WorkerPool:
         host, view.host = view.host, None
         assert host is not None, "the read view has a worker"
         del host.views[view]
-        host.memory_bytes -= max(view.memory_bytes, 0)
+        host.free(max(view.memory_bytes, 0))
         view.memory_bytes = 0
         if is_open:
             self._tell(host, read_worker.CloseView(view.number))
@@ -645,7 +647,9 @@ class WorkerPool:
     def _release_if_empty(self, host: _Host) -> None:
         if not (host.views or host in self._running):
             del self._hosts[host.worker]
-            self._idle[host.worker] = self._now_ms()
+            host.free(host.memory_bytes)
+            host.used_ms = self._now_ms()
+            self._idle[host.worker] = host
 
     def _kill(self, worker: Worker, reason: str) -> None:
         """Kill a worker, and close its read views."""

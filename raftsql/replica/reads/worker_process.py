@@ -26,7 +26,7 @@ class WorkerProcess(asyncio.Protocol):
         self._fork_server = fork_server
         self._pool = pool
         self._wake = wake
-        self._number, sock = fork_server.start_worker(pool.max_memory_bytes, reserve_bytes)
+        self._number, sock = fork_server.start_worker(pool.memory.max_bytes, reserve_bytes)
         self._transport: asyncio.Transport | None = None
         self._unsent = bytearray()
         """Requests that were sent before the transport was ready."""

@@ -17,7 +17,7 @@ from raftsql.engine.queries.reader import (
     ReadCancelled,
     query_failure,
 )
-from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE, open_writer
+from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, open_writer
 from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
 from tests.support.engine import Harness
@@ -123,7 +123,7 @@ def test_long_queries_are_not_cached(tmp_path: Path) -> None:
 def test_pragma_works_after_cache_eviction(tmp_path: Path) -> None:
     open_writer(tmp_path / "database")[0].close()
     readers = Readers(tmp_path / "database")
-    for number in range(2 * STATEMENT_CACHE_SIZE):
+    for number in range(2 * QUERY_CACHE_SIZE):
         assert isinstance(readers.read(f"SELECT {number}"), Page)
         assert isinstance(readers.read("PRAGMA journal_mode"), Page)
     readers.close()

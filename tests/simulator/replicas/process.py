@@ -540,7 +540,7 @@ class Process:
             else BuildStateMachine(self.database, self.build)
         )
         self.readers = Readers(self.database)
-        self.readers.pool.max_workers = 2  # The few clients' read views then share workers.
+        self.readers.pool.memory.max_workers = 2  # The few read views then share workers.
         self.checksums: dict[int, Checksum] = {}
         """The checksums at the VERIFY entries that were applied since the database was opened."""
 
