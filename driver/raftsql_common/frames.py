@@ -499,7 +499,7 @@ class ErrorCode(IntEnum):
     """The cursor was idle or open for too long, or never existed. Don't retry automatically."""
 
 
-class Column(msgspec.Struct, array_like=True, frozen=True):
+class Column(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A result column, with its declared type if it comes directly from a table."""
 
     name: str

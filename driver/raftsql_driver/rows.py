@@ -224,6 +224,8 @@ _ALIAS: Final = re.compile(r"(.*?)\s*\[([^\]]*)\]\s*$", re.DOTALL)
 
 _STORAGE_CLASSES: Final = {int: "INTEGER", str: "TEXT", float: "REAL", bytes: "BLOB"}
 
+_type_code: Final = lru_cache(maxsize=256)(UserString)
+
 
 def describe(columns: list[Column], first: Values | None, detect_types: int) -> Description:
     """Return the PEP 249 description of each column: its name, its type and five None fields.
@@ -237,11 +239,11 @@ def describe(columns: list[Column], first: Values | None, detect_types: int) -> 
     described: list[ColumnDescription] = []
     for number, column in enumerate(columns):
         name, declared = column.name, column.declared
-        if detect_types & PARSE_COLNAMES and (alias := _ALIAS.match(name)):
+        if detect_types & PARSE_COLNAMES and "[" in name and (alias := _ALIAS.match(name)):
             name = alias[1]
         if declared is None and first is not None:
             declared = _STORAGE_CLASSES.get(type(first[number]))
-        kind = None if declared is None else UserString(declared)
+        kind = None if declared is None else _type_code(declared)
         described.append((name, kind, None, None, None, None, None))
     return tuple(described)
 
@@ -250,35 +252,41 @@ def converters(
     columns: list[Column],
     detect_types: int,
     registered: Mapping[str, Converter] = conversion.converters,
-) -> list[Converter | None] | None:
-    """Return the converter for each column, or None if no column has one."""
-    per_column = [_converter(column, detect_types, registered) for column in columns]
-    return per_column if any(per_column) else None
+) -> dict[int, Converter]:
+    """Return the converters of the columns that have one, by column number."""
+    by_alias = detect_types & PARSE_COLNAMES
+    by_type = detect_types & PARSE_DECLTYPES
+    found = {}
+    for number, column in enumerate(columns):
+        if by_alias and "[" in column.name and (alias := _ALIAS.match(column.name)):
+            name = alias[2].upper()
+        elif by_type and column.declared:
+            name = _type_name(column.declared)
+        else:
+            continue
+        if name in registered:
+            found[number] = registered[name]
+    return found
 
 
-def _converter(
-    column: Column, detect_types: int, registered: Mapping[str, Converter]
-) -> Converter | None:
-    if detect_types & PARSE_COLNAMES and (alias := _ALIAS.match(column.name)):
-        return registered.get(alias[2].upper())
-    if detect_types & PARSE_DECLTYPES and column.declared:
-        return registered.get(re.split(r"[\s(]", column.declared, maxsplit=1)[0].upper())
-    return None
+@lru_cache(maxsize=256)
+def _type_name(declared: str) -> str:
+    return re.split(r"[\s(]", declared, maxsplit=1)[0].upper()
 
 
 def convert(
-    values: Values, converters: list[Converter | None] | None, text_factory: Callable[[bytes], Any]
+    values: Values, converters: Mapping[int, Converter], text_factory: Callable[[bytes], Any]
 ) -> Values:
     """Apply the converters to a row, and the text factory to TEXT values that have no converter.
 
     As in sqlite3, a converter is not called for NULL or an empty BLOB, and the result is None.
     """
     converted = list(values)
-    for index, value in enumerate(values):
-        converter = converters[index] if converters is not None else None
-        if converter is not None:
-            empty = value is None or value == b""
-            converted[index] = None if empty else converter(as_bytes(value))
-        elif type(value) is str and text_factory is not str:
-            converted[index] = text_factory(value.encode())
+    for number, converter in converters.items():
+        value = values[number]
+        converted[number] = None if value is None or value == b"" else converter(as_bytes(value))
+    if text_factory is not str:
+        for number, value in enumerate(values):
+            if type(value) is str and number not in converters:
+                converted[number] = text_factory(value.encode())
     return tuple(converted)

@@ -69,12 +69,10 @@ def test_description_has_seven_fields_and_infers_expression_types() -> None:
 
 def test_converters_are_found_by_declared_type_and_by_alias() -> None:
     columns = [Column("a", "date not null"), Column("b [timestamp]", None), Column("c", None)]
-    assert rows.converters(columns, 0) is None
+    assert rows.converters(columns, 0) == {}
     by_type = rows.converters(columns, conversion.PARSE_DECLTYPES)
-    assert by_type is not None
-    assert [converter is not None for converter in by_type] == [True, False, False]
+    assert list(by_type) == [0]
     both = rows.converters(columns, conversion.PARSE_DECLTYPES | conversion.PARSE_COLNAMES)
-    assert both is not None
     timestamp = datetime.datetime(2024, 2, 29, 1, 2, 3)
     converted = rows.convert(("2024-02-29", timestamp.isoformat(" "), 5), both, str)
     assert converted == (timestamp.date(), timestamp, 5)
@@ -83,7 +81,7 @@ def test_converters_are_found_by_declared_type_and_by_alias() -> None:
 
 
 def test_rows_are_unchanged_without_converter() -> None:
-    assert rows.converters([Column("a", "INTEGER")], conversion.PARSE_DECLTYPES) is None
+    assert rows.converters([Column("a", "INTEGER")], conversion.PARSE_DECLTYPES) == {}
 
 
 def test_class_row_builds_instances_from_columns() -> None:

@@ -194,7 +194,7 @@ class BaseCursor(Generic[ConnectionT]):
     _columns: list[Column] | None = None
     _first: Values | None = None
     _description: Description | None = None
-    _converters: list[Converter | None] | None = None
+    _converters: dict[int, Converter] | None = None
     _page: Iterator[Any] = _EMPTY
     """The unfetched rows of the current page, after converters and the row factory."""
     _values: Iterator[Any] = _EMPTY
@@ -373,14 +373,17 @@ class BaseCursor(Generic[ConnectionT]):
         if self._first is None and rows:
             self._first = rows[0]
         self._page = self._values = self._stored = iter(rows)
-        if self._converters is not None or self._connection.text_factory is not str:
+        if self._converters or self._connection.text_factory is not str:
             self._page = self._values = map(self._converted, self._stored)
         if self._row_factory is not None:
             self._apply_row_factory()
 
     def _converted(self, values: Values) -> Values:
-        with self._busy():
-            return convert(values, self._converters, self._connection.text_factory)
+        self._closed = self._is_busy = True  # `_busy` would cost more than the conversion.
+        try:
+            return convert(values, self._converters or {}, self._connection.text_factory)
+        finally:
+            self._closed = self._is_busy = False
 
     def _apply_row_factory(self) -> None:
         factory = self._row_factory

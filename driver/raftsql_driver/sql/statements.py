@@ -132,7 +132,7 @@ _NUMBER: Final = re.compile(r"\+?0*(\d{1,9})(?!\d)")
 MAX_CONTROL_TOKENS: Final = 20
 """An upper bound on the number of tokens in a transaction control statement or a setting."""
 
-MAX_CACHED_LENGTH: Final = 4_000
+MAX_CACHED_LENGTH: Final = 16_000
 """Maximum length of a cached statement, in characters. Longer statements are rarely repeated, and
 would use too much memory."""
 
