@@ -7,6 +7,10 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ with $labels.database }}[{{ . }}] {{ end }}{{ $labels.instance }} is unreachable, has failed, or has not joined a cluster"}
+      - alert: RaftsqlUnplannedRestart
+        expr: raftsql_unplanned_restart == 1 and time() - raftsql_start_time_seconds < 3600
+        labels: {severity: warning}
+        annotations: {summary: "[{{ $labels.database }}] {{ $labels.instance }} restarted after a crash in the last hour. See its log for the reason"}
       - alert: RaftsqlNoLeader
         expr: max by (job, database) (raftsql_raft_is_leader or 0 * raftsql_up) == 0
         for: 30s
@@ -62,15 +66,29 @@ groups:
         expr: raftsql_archive_age_seconds > 600
         labels: {severity: warning}
         annotations: {summary: "[{{ $labels.database }}] The archive is more than 10 minutes out of date. Run raftsql status for the reason"}
-      - alert: RaftsqlArchiveFailing
-        expr: raftsql_archive_failed == 1
+      - alert: RaftsqlJobFailing
+        expr: raftsql_job_failing == 1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "[{{ $labels.database }}] Uploads to the archive are failing. Run raftsql status for the reason"}
-      - alert: RaftsqlCertificateExpiring
-        expr: raftsql_certificate_expiry_timestamp_seconds{database="main"} - time() < 14 * 86400
+        annotations: {summary: "[{{ $labels.database }}] The job {{ $labels.name }} keeps failing on {{ $labels.instance }}. Run raftsql status for the reason"}
+      - alert: RaftsqlJobOverdue
+        expr: raftsql_job_overdue == 1
         labels: {severity: warning}
-        annotations: {summary: "The certificate that {{ $labels.instance }} presents to {{ $labels.side }} expires within 14 days"}
+        annotations: {summary: "[{{ $labels.database }}] The job {{ $labels.name }} is overdue on {{ $labels.instance }}. Run raftsql status for advice"}
+      - alert: RaftsqlLargeWal
+        expr: raftsql_database_wal_size_bytes > 2^30
+        for: 30m
+        labels: {severity: warning}
+        annotations: {summary: "[{{ $labels.database }}] The WAL on {{ $labels.instance }} has exceeded 1 GiB for 30 minutes. Run raftsql status --activity to find long reads"}
+      - alert: RaftsqlLowDiskSpace
+        expr: raftsql_disk_free_bytes < 2 * raftsql_disk_reserve_bytes + raftsql_database_size_bytes
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "[{{ $labels.database }}] {{ $labels.instance }} is running out of disk space for backups, snapshots and writes. Free or add space"}
+      - alert: RaftsqlCertificateExpiring
+        expr: raftsql_certificate_expiry_timestamp_seconds{database="main"} - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations: {summary: "A certificate ({{ $labels.side }}) of {{ $labels.instance }} expires within 30 days. Run raftsql status for its file"}
       - alert: RaftsqlReplicasDiverged
         expr: raftsql_verify_equal == 0
         labels: {severity: critical}

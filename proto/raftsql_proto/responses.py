@@ -118,6 +118,7 @@ class StatusResponse(TypedDict):
     alive: bool
     ready: bool
     unready_reason: str | None
+    problems: list[str]
     uptime_seconds: int
     http: str | None
     console: str | None

@@ -52,6 +52,7 @@ class NodeStatus(DatabaseStatus, kw_only=True):
     alive: bool = True
     ready: bool = False
     unready_reason: str | None = None
+    problems: list[str] = msgspec.field(default_factory=list)
     uptime_seconds: int = 0
     http: str | None = None
     console: str | None = None

@@ -12,10 +12,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import grpc
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+from raftsql.util.jobs import is_shortage
 
 T = TypeVar("T")
 
@@ -31,6 +34,13 @@ _Stamp = tuple[tuple[int, int, int], ...]
 HTTP1: Final = "http/1.1"
 HTTP2: Final = "h2"
 """ALPN protocol names."""
+
+
+class Expiry(NamedTuple):
+    """When a certificate and its CA expire, if that is known."""
+
+    certificate: datetime | None
+    authority: datetime | None
 
 
 class Certificates:
@@ -58,10 +68,13 @@ class Certificates:
         self._protocol = protocol
         self._host = host
         self._stamp = self._current_stamp()
-        self._server, self._client, self._credentials, self.valid_until = self._read()
+        self._server, self._client, self._credentials, self.expiry = self._read()
         self._last_tried: _Stamp | None = None
         """The file metadata at the last attempt to reload. Invalid files are not loaded again until
         they change."""
+        self._last_error = ""
+        for warning in self._warnings():  # They may keep the node from ever joining a cluster.
+            log.warning("%s", warning)
 
     def server_context(self) -> ssl.SSLContext:
         """Return the context for incoming connections.
@@ -87,13 +100,32 @@ class Certificates:
             if stamp in (self._stamp, self._last_tried):
                 return False
             self._last_tried = stamp
-            self._server, self._client, self._credentials, self.valid_until = self._read()
+            self._server, self._client, self._credentials, self.expiry = self._read()
         except CertificateFileError as error:
-            log.warning("cannot reload the TLS certificate, keeping the current one: %s", error)
+            if error.__cause__ is not None and is_shortage(error.__cause__):
+                self._last_tried = None  # The files may be valid.
+            if str(error) != self._last_error:
+                log.warning("cannot reload the TLS certificate, keeping the current one: %s", error)
+            self._last_error = str(error)
             return False
         self._stamp = stamp
+        self._last_error = ""
         log.info("reloaded the TLS certificate from %s", self._certificate)
         return True
+
+    def problems(self) -> list[str]:
+        """Describe what has expired or soon will, according to the current files."""
+        self.refresh()
+        return self._warnings()
+
+    def _warnings(self) -> list[str]:
+        now, warnings = datetime.now(UTC), []
+        if text := expiry_warning(self.expiry.certificate, now):
+            warnings.append(f"the certificate in {self._certificate} {text}. Renew it ({_GUIDE})")
+        if text := expiry_warning(self.expiry.authority, now):
+            path = self._authority or self._certificate
+            warnings.append(f"the CA certificate in {path} {text}. Replace the CA ({_GUIDE})")
+        return warnings
 
     def _current_stamp(self) -> _Stamp:
         paths = (self._certificate, self._key, self._authority)
@@ -101,7 +133,7 @@ class Certificates:
 
     def _read(
         self,
-    ) -> tuple[ssl.SSLContext, ssl.SSLContext, grpc.ChannelCredentials, datetime | None]:
+    ) -> tuple[ssl.SSLContext, ssl.SSLContext, grpc.ChannelCredentials, Expiry]:
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in (server, client):
@@ -121,15 +153,11 @@ class Certificates:
                 f" Install the output of `raftsql cert create-node {self._host}`, or set"
                 " --advertise to a host that the certificate lists"
             )
-        until = valid_until(_of_file(self._certificate, Path.read_bytes))
-        problem = expiry_warning(until, datetime.now(UTC))
-        if problem:
-            log.warning("the certificate in %s %s", self._certificate, problem)
-        authority, key, certificate = (
-            None if path is None else _of_file(path, Path.read_bytes)
-            for path in (self._authority, self._key, self._certificate)
-        )
-        return server, client, grpc.ssl_channel_credentials(authority, key, certificate), until
+        authority = None if self._authority is None else _of_file(self._authority, Path.read_bytes)
+        key = _of_file(self._key, Path.read_bytes)
+        chain = _of_file(self._certificate, Path.read_bytes)
+        expiry = Expiry(valid_until(chain), authority_valid_until(chain, authority or b""))
+        return server, client, grpc.ssl_channel_credentials(authority, key, chain), expiry
 
 
 def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
@@ -195,8 +223,9 @@ def _stamp_of(path: Path) -> tuple[int, int, int]:
 
 
 WARNING_DAYS: Final = 30
-"""The expiry warning period in days. Loading a certificate that expires within this period logs a
-warning."""
+"""The number of days before its expiry from which a certificate is reported as a problem."""
+
+_GUIDE: Final = "docs/operations/certificates.md"
 
 
 def valid_until(content: bytes) -> datetime | None:
@@ -207,10 +236,41 @@ def valid_until(content: bytes) -> datetime | None:
         return None
 
 
+def authority_valid_until(chain: bytes, trusted: bytes) -> datetime | None:
+    """Return the earliest expiry among the CAs that the first certificate of `chain` depends on.
+
+    The other trusted CAs matter only when all of them expire, because a bundle may contain CAs that
+    nobody uses any longer.
+    """
+    own, authorities = _parse(chain), _parse(trusted)
+    ends = [max(ca.not_valid_after_utc for ca in authorities)] if authorities else []
+    path = own[:1]
+    for certificate in path:
+        issuers = [ca for ca in own + authorities if ca not in path and _issued(ca, certificate)]
+        if issuers and certificate.issuer != certificate.subject:
+            path.append(max(issuers, key=lambda ca: ca.not_valid_after_utc))
+    return min(ends + [ca.not_valid_after_utc for ca in path[1:]], default=None)
+
+
+def _parse(content: bytes) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(content)
+    except ValueError:
+        return []
+
+
+def _issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
 def expiry_warning(until: datetime | None, now: datetime) -> str:
     """Return a warning if the certificate has expired or soon will, or an empty string."""
     if until is None or (until - now).days >= WARNING_DAYS:
         return ""
     if until <= now:
         return f"expired on {until:%Y-%m-%d %H:%M} UTC: clients that verify it cannot connect"
-    return f"expires on {until:%Y-%m-%d %H:%M} UTC; renew it before then"
+    return f"expires on {until:%Y-%m-%d %H:%M} UTC"

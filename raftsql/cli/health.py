@@ -6,7 +6,7 @@ leader's view of that member decides.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from raftsql_common.routing import MAIN
@@ -134,12 +134,12 @@ def _fault(member: Member, status: Status | None) -> str:
     return ""
 
 
-def _cluster_problems(leader: Status, statuses: Iterable[Status]) -> Iterator[str]:
+def _cluster_problems(leader: Status, statuses: Collection[Status]) -> Iterator[str]:
     if writes := leader["blocked_writes"]:
         blocked = _blocked(writes, leader["write_lock_holder"])
         yield f"database {leader['database'] or MAIN} has {blocked}"
-    if leader["archive"] and leader["archive"]["failure"]:
-        yield f"archiving is failing: {leader['archive']['failure']}"
+    for status in statuses:
+        yield from (f"node {status['node_id']}: {problem}" for problem in status["problems"])
     if any(status["last_verify"] and not status["last_verify"]["equal"] for status in statuses):
         yield "the last verification found different data; run `raftsql verify`"
 

@@ -105,15 +105,13 @@ async def copy_database(backups: Backups | None, target: Path) -> None:
 
 def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
     """Return the summary of a database's status, with the node IDs of its own group."""
-    problem = status.unready_reason
-    if status.archive and status.archive["failure"]:
-        problem = problem or f"archiving is failing: {status.archive['failure']}"
+    problems = list(status.problems)
     if status.last_verify and not status.last_verify["equal"]:
-        problem = problem or "the last verification found different data"
+        problems.append("the last verification found different data")
     return DatabaseSummary(
         name=name,
         id=status.cluster or "",
-        problem=problem,
+        problem=status.unready_reason or "; ".join(problems) or None,
         ready=status.ready,
         leader=status.leader,
         voters=[member.node_id for member in status.members if member.voter],

@@ -60,6 +60,7 @@ from raftsql.replica.interface.state import AppliedState
 from raftsql.replica.interface.status import (
     DatabaseStatus,
     MemberStatus,
+    Upkeep,
     WriteLockHolder,
     activity_id,
 )
@@ -94,8 +95,8 @@ __all__ = [
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",
     "RequestError", "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase",
-    "TransactionRequest", "TransferFailed", "Transport", "VacuumState", "VacuumStatus", "Write",
-    "WriteLockHolder", "activity_id", "bootstrap_branch", "free", "shrink",
+    "TransactionRequest", "TransferFailed", "Transport", "Upkeep", "VacuumState", "VacuumStatus",
+    "Write", "WriteLockHolder", "activity_id", "bootstrap_branch", "free", "shrink",
 ]  # fmt: skip
 
 
@@ -331,6 +332,9 @@ class Database:
 
     def status(self) -> DatabaseStatus:
         return status.describe(self._loop, self.group.awaited)
+
+    def upkeep(self) -> Upkeep:
+        return status.upkeep(self._loop)
 
     def write_lock_holder(self) -> WriteLockHolder | None:
         """Return the transaction that holds the write lock. This is much cheaper than `status`."""

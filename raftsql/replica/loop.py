@@ -151,7 +151,7 @@ class ReplicaLoop:
         )
         self.checkpoints = self.checkpoint_runner.checkpoints
         self.log_compaction = LogCompaction(
-            node, stores.journal, self._journal, self.checkpoint_runner
+            node, stores.journal, self._journal, self.checkpoint_runner, self.fail
         )
         self.installer = DatabaseInstaller(
             stores,

@@ -50,6 +50,7 @@ METRICS: Final = (
         ("reason",),
     ),
     Spec("start_time_seconds", GAUGE, "Start time of the node, in seconds since the Unix epoch"),
+    Spec("unplanned_restart", GAUGE, "1 if the node's previous process did not stop cleanly"),
     Spec(
         "log_lines_dropped_total",
         COUNTER,
@@ -60,6 +61,8 @@ METRICS: Final = (
         "job_successes_total", COUNTER, "Number of successful runs of a background job", ("name",)
     ),
     Spec("job_failures_total", COUNTER, "Number of failed runs of a background job", ("name",)),
+    Spec("job_failing", GAUGE, "1 if the latest run of a background job has failed", ("name",)),
+    Spec("job_overdue", GAUGE, "1 if background work has been due for too long", ("name",)),
     Spec("raft_term", GAUGE, "Current Raft term"),
     Spec("raft_role", GAUGE, "1 for the node's current role, 0 for the other roles", ("role",)),
     Spec("raft_is_leader", GAUGE, "1 if the node is the leader"),
@@ -103,6 +106,9 @@ METRICS: Final = (
     ),
     Spec("database_size_bytes", GAUGE, "Size of the database file"),
     Spec("database_wal_size_bytes", GAUGE, "Size of SQLite's write-ahead log"),
+    Spec("database_wal_restarts_total", COUNTER, "Number of checkpoints that restarted the WAL"),
+    Spec("disk_free_bytes", GAUGE, "Free space on the disk of the data directory"),
+    Spec("disk_reserve_bytes", GAUGE, "Free space below which the node is too full for writes"),
     Spec("snapshots_created_total", COUNTER, "Number of snapshots created for other nodes"),
     Spec("snapshots_sent_total", COUNTER, "Number of snapshots delivered to other nodes"),
     Spec("snapshots_failed_total", COUNTER, "Number of snapshots that could not be delivered"),
@@ -184,11 +190,11 @@ METRICS: Final = (
     Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),
     Spec("sessions", GAUGE, "Number of client sessions kept in the cluster to deduplicate retries"),
     Spec("archive_age_seconds", GAUGE, "Time since the archive was last up to date (leader only)"),
-    Spec("archive_failed", GAUGE, "1 if the last upload to the archive failed (leader only)"),
     Spec(
         "certificate_expiry_timestamp_seconds",
         GAUGE,
-        "Expiry of the certificate presented to clients or peers, in seconds since the Unix epoch",
+        "Expiry of the certificate for clients or peers, or of its CA (clients_ca, peers_ca), in"
+        " seconds since the Unix epoch",
         ("side",),
     ),
     Spec(
@@ -267,7 +273,6 @@ def _node_values(status: NodeStatus) -> dict[str, Any]:
         "transactions_waiting": status.transactions_waiting,
         "sessions": status.sessions,
         "archive_age_seconds": archive and archive["age_seconds"],
-        "archive_failed": archive and bool(archive["failure"]),
         "certificate_expiry_timestamp_seconds": {
             side: end.timestamp() for side, end in status.certificates_valid_until.items()
         },

@@ -48,6 +48,7 @@ from raftsql.replica.database import (
     LogLimits,
 )
 from raftsql.server import logs
+from raftsql.server.health import CHECK_SECONDS, HealthMonitor, duties_of
 from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.settings import (
     ALL_INTERFACES,
@@ -109,6 +110,10 @@ class NodeServer:
         self.bootstrap = bootstrap
         self.database: Database | None = None
         self.jobs = Jobs()
+        # The other databases use the same certificates as the process that has the ports.
+        self.health = HealthMonitor(self.running_jobs, tls.problems if self.has_ports else list)
+        self._datadir: DataDir | None = None
+        self._is_unplanned_restart = False
         self.must_rejoin = asyncio.Event()
         """Set if the node must restart in order to join as a new member."""
         self.file_transfer: FileTransfer | None = None
@@ -222,6 +227,8 @@ class NodeServer:
             local_reads=self._local_read_access(),
         )
         self.bootstrap.finish()
+        self._datadir = datadir
+        self._is_unplanned_restart = datadir.mark_running()
         self._configure(database)
         self.peer_service.me = me
         self.file_transfer = self.peer_service.file_transfer = FileTransfer(
@@ -250,6 +257,7 @@ class NodeServer:
             database, self.admin, lambda: self.settings.verify_interval_seconds
         )
         verification.start(self.jobs)
+        self.jobs.repeat("health_check", partial(self._check_health, database), CHECK_SECONDS)
         track_cluster_version(database, self.jobs)
         if me.dialer.secret.is_rotating:
             self.jobs.run("password_reencryption", self.users.reencrypt_passwords)
@@ -271,6 +279,13 @@ class NodeServer:
             " (docs/operations/security.md), or restrict access to that network",
             self.settings.listen,
         )  # fmt: skip
+
+    def _check_health(self, database: Database) -> None:
+        upkeep = database.upkeep()
+        seconds = self.settings.verify_interval_seconds
+        verified = self.admin.complete_verifications if seconds and database.group.leads else None
+        duties = duties_of(self.running_jobs(), upkeep, verified=verified, verify_seconds=seconds)
+        self.health.check(duties, upkeep.write)
 
     def reload(self, settings: ServeSettings) -> None:
         """Apply the reloadable settings to the whole process, and reload the certificates."""
@@ -327,6 +342,7 @@ class NodeServer:
         status.alive = not self.failure()
         status.unready_reason = self.unready_reason() or None
         status.ready = status.unready_reason is None
+        status.problems = self.health.problems()
         status.uptime_seconds = round(time.time() - self.started_at)
         status.http = self.settings.http or None
         status.console = self.console_url() or None
@@ -396,6 +412,9 @@ class NodeServer:
             "snapshots_in_flight": transfer and transfer.snapshots_sending,
             "job_successes": {job.name: job.successes for job in jobs},
             "job_failures": {job.name: job.failures for job in jobs},
+            "job_failing": {job.name: bool(job.failure) for job in jobs},
+            "job_overdue": {job.name: False for job in jobs} | self.health.overdue(),
+            "unplanned_restart": self._is_unplanned_restart,
         }
         if self.database is not None:
             measurements |= self.database.metrics()
@@ -477,6 +496,8 @@ class NodeServer:
             await self.file_transfer.stop_sending()
         await self.peers.close()
         if self.database is not None:
+            if self._datadir and not (self.database.failure or self.database.must_restart):
+                self._datadir.mark_stopped()
             await self.database.close()
         if self.file_transfer is not None:
             self.file_transfer.close()
@@ -496,10 +517,17 @@ class Tls(msgspec.Struct, frozen=True):
                 certificates.refresh()
 
     def valid_until(self) -> dict[str, datetime]:
-        """Return the expiration times of the certificates presented to clients and to peers."""
-        sides = {"clients": self.clients, "peers": self.dialer.certificates}
-        expiries = {side: files.valid_until for side, files in sides.items() if files is not None}
-        return {side: expiry for side, expiry in expiries.items() if expiry is not None}
+        """Return when the certificates for clients and for peers expire, and when their CAs do."""
+        expiries = {}
+        for side, files in ("clients", self.clients), ("peers", self.dialer.certificates):
+            if files is not None:
+                expiries[side], expiries[f"{side}_ca"] = files.expiry
+        return {name: expiry for name, expiry in expiries.items() if expiry is not None}
+
+    def problems(self) -> list[str]:
+        """Describe the certificates and CAs that have expired or soon will."""
+        sides = filter(None, (self.clients, self.dialer.certificates))
+        return sorted({problem for files in sides for problem in files.problems()})
 
 
 def load_tls(settings: ServeSettings, secret: ClusterSecret) -> Tls:

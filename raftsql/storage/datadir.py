@@ -9,6 +9,7 @@ first, atomically, and a directory without that file is never opened.
     address         the node's last advertised address
     lease           the node's last `lease_ms`, which the next process must still honor
     lock            the lock file, which contains the PID of the process that holds it
+    running         an empty file that a clean stop removes
     probe           a few bytes that the node overwrites and syncs in order to time its disk
     journal/        the Raft journal
     restores/       database files uploaded for a restore
@@ -85,6 +86,7 @@ class DataDir:
         self._installing = directory / "installing"
         self._outdated = directory / "outdated"
         self._repair = directory / "repair"
+        self._running = directory / "running"
         self._files = files
         self._lock = lock
 
@@ -125,6 +127,17 @@ class DataDir:
             with closing(file):
                 file.write(0, b"probe\n")
                 file.sync()
+
+    def mark_running(self) -> bool:
+        """Record that the node runs, and return whether its last process didn't stop cleanly."""
+        was_running = self._files.exists(self._running)
+        with suppress(OSError):  # Only a metric depends on this, so a full disk is no obstacle.
+            self._files.create(self._running).close()
+        return was_running
+
+    def mark_stopped(self) -> None:
+        with suppress(OSError):
+            self._files.unlink(self._running)
 
     def write_install_marker(self, position: Position) -> None:
         """Durably record that a snapshot at `position` is about to replace the database.

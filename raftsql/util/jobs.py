@@ -59,7 +59,7 @@ class OnError(NamedTuple):
     expected: tuple[type[Exception], ...] = ()
     """The exceptions that are not bugs, and are therefore logged without a traceback."""
     advice: str = ""
-    """What an operator should do about an expected exception."""
+    """What an operator should do about an expected exception, or if the job is stuck."""
     is_costly: bool = False
     """Whether an attempt reads the whole database, so that retries must be rare."""
 
@@ -78,8 +78,10 @@ class Job:
         self.failures = 0
         self.failure = ""
         """Why the latest attempt has failed and what to do about it, or an empty string."""
+        self.current_run: int | None = None
+        """The number of the periodic run that is in progress, if any."""
         self._step = step
-        self._on_error = on_error
+        self.on_error = on_error
         self._loop = asyncio.get_running_loop()
         self._backoff = 0.0
         self._logged_at: dict[type[BaseException], float] = {}
@@ -90,8 +92,9 @@ class Job:
         self.task.cancel()
 
     async def _repeat(self, pauses: Iterator[float]) -> None:
-        for seconds in pauses:
+        for number, seconds in enumerate(pauses):
             await asyncio.sleep(seconds)
+            self.current_run = number
             await self._attempt(self._step)
 
     async def _complete(self) -> None:
@@ -118,8 +121,10 @@ class Job:
         else:
             self._succeeded(outcome)
             return True
+        finally:
+            self.current_run = None
         self._backoff = min(max(2 * self._backoff, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS)
-        cost = self._loop.time() - began if self._on_error.is_costly else 0.0
+        cost = self._loop.time() - began if self.on_error.is_costly else 0.0
         pause = min(COSTLY_BACKOFF_FACTOR * cost, MAX_COSTLY_BACKOFF_SECONDS)
         await asyncio.sleep(max(self._backoff, pause))
         return False
@@ -142,9 +147,9 @@ class Job:
             " restart the node if the error persists"
         )
         now = self._loop.time()
-        if self._on_error.fatal is not None:
+        if self.on_error.fatal is not None:
             self.cancel()
-            self._on_error.fatal(error)
+            self.on_error.fatal(error)
         elif now - self._logged_at.get(type(error), -math.inf) >= REMINDER_SECONDS:
             self._logged_at[type(error)] = now
             self._is_failure_logged = True
@@ -155,8 +160,8 @@ class Job:
         """Describe an error and its remedy, or return an empty string if the error is a bug."""
         if is_shortage(error):
             return f"{error}. Raise the node's limits on open files and on tasks"
-        if isinstance(error, self._on_error.expected):
-            return f"{error}. {self._on_error.advice}"
+        if isinstance(error, self.on_error.expected):
+            return f"{error}. {self.on_error.advice}"
         return ""
 
 

@@ -57,4 +57,31 @@ def test_logs_warning_when_loading_expired_certificate(
     with caplog.at_level(logging.WARNING):
         certificates = Certificates(certificate, key)
     assert f"the certificate in {certificate} expired on" in caplog.text
-    assert timestamp(certificates.valid_until) == in_days(-1)
+    assert timestamp(certificates.expiry.certificate) == in_days(-1)
+
+
+def test_certificate_is_a_problem_until_it_is_renewed(tmp_path: Path) -> None:
+    authority = Authority(tmp_path, "authority")
+    certificates = Certificates(*authority.sign("node", WARNING_DAYS - 1), authority.certificate)
+    (problem,) = certificates.problems()
+    assert "node.crt" in problem
+    authority.sign("node", WARNING_DAYS + 1)
+    assert not certificates.problems()
+
+
+def test_expiring_authority_is_a_problem_only_while_it_is_needed(tmp_path: Path) -> None:
+    old, new = Authority(tmp_path, "old", days=5), Authority(tmp_path, "new")
+    both = tmp_path / "both.crt"
+    both.write_bytes(new.certificate.read_bytes() + old.certificate.read_bytes())
+    assert "both.crt" in Certificates(*old.sign("node"), both).problems()[-1]
+    assert not Certificates(*new.sign("node"), both).problems()
+    assert "old.crt" in Certificates(*new.sign("node"), old.certificate).problems()[-1]
+
+
+def test_missing_file_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    certificate, key = Authority(tmp_path, "authority").sign("node")
+    certificates = Certificates(certificate, key)
+    key.unlink()
+    for _ in range(3):
+        certificates.refresh()
+    assert len(caplog.records) == 1

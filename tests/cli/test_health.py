@@ -87,12 +87,7 @@ def test_cluster_without_leader_is_unavailable() -> None:
         (3, {"ready": False, "repair_reason": "entry 7 differs"}, "needs repair", "entry 7"),
         (3, {"ready": False, "unready_reason": "it lags"}, "degraded: 2 of 3", "it lags"),
         (2, {"last_verify": {"equal": False}}, "degraded: 3 of 3", "raftsql verify"),
-        (
-            1,
-            {"archive": {"destination": "/a", "index": None, "failure": "disk full"}},
-            "degraded: 3 of 3",
-            "disk full",
-        ),
+        (3, {"problems": ["job checkpoint is overdue"]}, "degraded: 3 of 3", "node 3: job"),
     ],
 )
 def test_reports_problem_of_any_node(

@@ -12,15 +12,15 @@ from raftsql.cli.certificates import LOCAL_HOSTS, create_authority, issue
 class Authority:
     """A certificate authority that writes its files to a directory."""
 
-    def __init__(self, directory: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str, days: int = 365) -> None:
         self.directory = directory
         self.name = name
         self.certificate = directory / f"{name}.crt"
-        self._pair = create_authority(name, _in_days(30))
+        self._pair = create_authority(name, _in_days(days))
         self._pair.write_certificate(self.certificate)
 
     def sign(
-        self, name: str, days: int = 30, hosts: Sequence[str] = LOCAL_HOSTS
+        self, name: str, days: int = 365, hosts: Sequence[str] = LOCAL_HOSTS
     ) -> tuple[Path, Path]:
         """Issue a certificate for `hosts`, and return the paths of the certificate and its key.
 

@@ -263,8 +263,7 @@ def alerts(
             messages.append("writes are blocked; the Statements view shows what is running")
         if (status.last_verify or {}).get("equal") is False:
             messages.append("the replicas have diverged; run `raftsql verify` for details")
-        if failure := (status.archive or {}).get("failure"):
-            messages.append(f"archiving failed: {failure}")
+        messages += [f"node {node}: {problem}" for problem in status.problems]
     versions = sorted({str(m["version"]) for m in members if m["version"]})
     if len(versions) > 1:
         messages.append(f"the nodes run different versions: {', '.join(versions)}")

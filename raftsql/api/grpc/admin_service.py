@@ -107,6 +107,7 @@ class AdminService(LeaderService):
         """The component that creates backups, or None until the node has joined a cluster."""
         self._origin = Origin()
         self._restores: Restores | None = None
+        self.complete_verifications = 0
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None
         self.clients: ClientService | None = None
@@ -149,6 +150,8 @@ class AdminService(LeaderService):
         )
         names = ("index", "equal", "complete", "differences", "corrupted")
         self._verified = {name: report[name] for name in names}
+        if report["complete"]:
+            self.complete_verifications += 1
         return report
 
     async def Status(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 
 import msgspec
 
@@ -48,13 +49,19 @@ class LogCompaction:
     """
 
     def __init__(
-        self, node: Node, journal: Journal, executor: SerialExecutor, checkpoints: CheckpointRunner
+        self,
+        node: Node,
+        journal: Journal,
+        executor: SerialExecutor,
+        checkpoints: CheckpointRunner,
+        fail: Callable[[BaseException], None],
     ) -> None:
         """Create the log compactor. `executor` must be the executor that writes the journal."""
         self._node = node
         self._journal = journal
         self._executor = executor
         self._checkpoints = checkpoints
+        self._fail = fail
         self._compacting = False
         self.stopped = False
         self.limits = LogLimits()
@@ -66,11 +73,17 @@ class LogCompaction:
         self.archived: int | None = None
         """The last archived index, or None if this node is not archiving."""
         self.compactions = 0
+        self.successes = 0
+        """The number of attempts that have discarded entries, or found all of them needed."""
+
+    @property
+    def is_due(self) -> bool:
+        entries = self._node.log.applied - self._node.log.base.index
+        return entries > self.limits.max_entries or self._journal.size > self.limits.max_bytes
 
     def check(self) -> None:
         """Compact the log if it exceeds a limit."""
-        entries = self._node.log.applied - self._node.log.base.index
-        if entries > self.limits.max_entries or self._journal.size > self.limits.max_bytes:
+        if self.is_due:
             self.compact()
 
     def compact(self) -> asyncio.Future[Copied | None] | None:
@@ -86,15 +99,21 @@ class LogCompaction:
         self._compacting = False
         if done.cancelled() or done.exception() is not None or self.stopped:
             return
-        copied = done.result()
-        if copied is None:
-            return
+        try:
+            if (copied := done.result()) is not None:
+                self._discard(copied)
+        except Exception as error:
+            self._fail(error)
+
+    def _discard(self, copied: Copied) -> None:
         raft_log, journal, limits = self._node.log, self._journal, self.limits
         durable = min(copied.durable.index, raft_log.applied, raft_log.stored)
         size_cutoff = journal.first_within(limits.max_bytes // 4) - 1
         upto = min(durable, max(durable - limits.tail_entries, size_cutoff))
         if journal.size <= HARD_LIMIT_FACTOR * limits.max_bytes:
             upto = min(upto, self._needed(durable - limits.tail_entries))
+        if upto > raft_log.base.index or copied.progress.is_complete:
+            self.successes += 1
         if upto > raft_log.base.index:
             position = raft_log.position(upto)
             self._node.compact(upto)

@@ -83,6 +83,29 @@ class DatabaseStatus(Struct, kw_only=True):
     cluster_version: int = 0
 
 
+class Upkeep(Struct, kw_only=True):
+    """The replica's unfinished work. Each kind is None, or a number that changes with progress."""
+
+    checkpoint: int | None = None
+    compaction: int | None = None
+    write: int | None = None
+    """A write, a transaction or a repair, for which other work may have to wait."""
+    database_bytes: int = 0
+
+
+def upkeep(loop: ReplicaLoop) -> Upkeep:
+    replica, compaction = loop.replica, loop.log_compaction
+    # The read view of a backup or a checksum holds compaction back for as long as it takes.
+    must_compact = compaction.is_due and loop.installer.jobs.is_idle
+    is_writing = not loop.database.is_idle or replica.scheduler.holder or replica.suspended
+    return Upkeep(
+        checkpoint=loop.checkpoints.due_since_ms,
+        compaction=compaction.successes if must_compact else None,
+        write=loop.node.log.applied if is_writing else None,
+        database_bytes=_size(loop.stores.database),
+    )
+
+
 def describe(loop: ReplicaLoop, awaited: str) -> DatabaseStatus:
     """Return the status. `awaited` is what a planned transfer is waiting for, if anything."""
     status, replica, stores = loop.node.status(), loop.replica, loop.stores
@@ -188,6 +211,9 @@ def measure(loop: ReplicaLoop) -> dict[str, Any]:
     return {
         "impaired": {_reason(each): each is impairment for each in Impairment if each},
         "raft_log_compactions": loop.log_compaction.compactions,
+        "database_wal_restarts": loop.checkpoints.restarts,
+        "disk_free_bytes": loop.disk_space.free_bytes,
+        "disk_reserve_bytes": loop.disk_space.reserve_bytes,
         "read_workers": loop.read_executor.pool.workers,
         "read_snapshots": loop.read_executor.pool.holds,
         "read_snapshots_waiting": loop.read_executor.pool.reads_at_limit,

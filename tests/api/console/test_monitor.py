@@ -6,7 +6,6 @@ import asyncio
 import time
 from pathlib import Path
 from time import monotonic
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -86,13 +85,13 @@ def test_member_problems_raise_alerts() -> None:
         1: polled(term=5, leader=2, ready=True),
         2: polled(
             term=5, leader=2, role="leader", last_verify={"equal": False},
-            archive={"failure": "no room"},
+            problems=["no room"],
         ),
         3: polled(term=5, leader=2, ready=False, unready_reason="it is 5 entries behind"),
     }  # fmt: skip
     assert cluster_state(local_status(), known)["alerts"] == [
         "the replicas have diverged; run `raftsql verify` for details",
-        "archiving failed: no room",
+        "node 2: no room",
         "node 3 is not ready: it is 5 entries behind",
     ]
     known[3] = polled(term=5, leader=2, failure="the disk is gone")
@@ -213,12 +212,8 @@ async def test_records_alerts_without_listeners(
     async with served(tmp_path) as node:
         console_monitor = node.console.monitor
         before_ms = time.time_ns() // 1_000_000
-        for archive, text in (
-            ({"failure": "no room"}, "archiving failed: no room"),
-            ({}, "resolved: archiving failed: no room"),
-        ):
-            archiver: Any = SimpleNamespace(status=lambda archive=archive: archive)
-            node.host.archiver = archiver
+        for problems, text in (["no room"], "node 1: no room"), ([], "resolved: node 1: no room"):
+            monkeypatch.setattr(node.host.health, "problems", problems.copy)
             await until(
                 lambda text=text: text in [event["text"] for event in console_monitor.events]
             )

@@ -1,0 +1,132 @@
+"""Which work counts as overdue. The monitor counts its checks, so no test has to wait."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from raftsql.auth.tls import Certificates
+from raftsql.databases.control import summarize
+from raftsql.replica.checkpoints import rules
+from raftsql.replica.database import LogLimits
+from raftsql.server import health
+from raftsql.server.node import NodeServer, Tls
+from tests.support.archive import archive_flags
+from tests.support.certificates import Authority
+from tests.support.server import create_server, loop_of, running, wait_until_leader
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeServer]:
+    monkeypatch.setattr(health, "CHECK_SECONDS", 60)
+    async with running(tmp_path) as server:
+        await wait_until_leader(server)
+        for job in server.running_jobs():
+            job.cancel()
+        await until(lambda: loop_of(server).database.is_idle and not server.running_jobs())
+        await until(lambda: loop_of(server).checkpoints.phase is rules.Phase.IDLE)
+        yield server
+
+
+def overdue_after(server: NodeServer, minutes: int) -> set[str]:
+    """Return the overdue work, after checking that the status and the metrics agree."""
+    assert server.database is not None
+    for _ in range(minutes):
+        server._check_health(server.database)
+    names = {name for name, is_overdue in server.health.overdue().items() if is_overdue}
+    status = server.status()
+    assert len(status.problems) == len(names)
+    for name in names:
+        assert name in str(summarize("other", status).problem)
+        assert f'raftsql_job_overdue{{name="{name}"}} 1' in server.metrics()
+        assert status.ready
+    return names
+
+
+async def test_idle_leader_only_has_to_verify(
+    server: NodeServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert not overdue_after(server, 120)
+    assert overdue_after(server, 120) == {"verification"}
+    assert caplog.text.count("verification is overdue") == 2
+    await server.admin.verify(60)
+    assert not overdue_after(server, 120)
+
+
+async def test_follower_and_new_leader_are_not_overdue(server: NodeServer) -> None:
+    loop_of(server).replica.leads = False
+    assert not overdue_after(server, 600)
+    loop_of(server).replica.leads = True
+    assert not overdue_after(server, 60)
+
+
+async def test_reports_checkpoint_that_never_finishes(
+    server: NodeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = loop_of(server)
+    monkeypatch.setattr(loop.checkpoint_runner, "start", Mock())
+    loop.checkpoints.tick(rules.Sample(2 << 20, 2 << 20), loop.now_ms())
+    assert not overdue_after(server, 10)
+    assert overdue_after(server, 5) == {"checkpoint"}
+    loop.checkpoints.finished(rules.Synced(2 << 20), loop.now_ms())
+    assert not overdue_after(server, 1)
+
+
+async def test_compaction_is_overdue_only_after_a_long_write(server: NodeServer) -> None:
+    loop = loop_of(server)
+    loop.log_compaction.limits = LogLimits(max_entries=0)
+    migration = threading.Event()
+    loop.database.submit(migration.wait, Mock(), short=False)
+    try:
+        assert not overdue_after(server, 600)
+    finally:
+        migration.set()
+    await until(lambda: loop.database.is_idle)
+    assert not overdue_after(server, 5)
+    assert overdue_after(server, 10) == {"log_compaction"}
+    await loop.log_compaction.compact()
+    assert not overdue_after(server, 1)
+
+
+async def test_reports_archive_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "CHECK_SECONDS", 60)
+    responds = asyncio.Event()
+
+    async def hang(_: object) -> None:
+        await responds.wait()
+
+    monkeypatch.setattr("raftsql.backup.archiver.Archiver._archive_log", hang)
+    async with running(tmp_path, *archive_flags(tmp_path)) as server:
+        await wait_until_leader(server)
+        await until(lambda: overdue_after(server, 15) == {"archive_log"})
+        assert "archive_to" in server.status().problems[0]
+        responds.set()
+        await until(lambda: not overdue_after(server, 1))
+
+
+async def test_reports_expiring_certificate_and_authority(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    authority = Authority(tmp_path, "ca", days=20)
+    certificates = Certificates(*authority.sign("node", 10), authority.certificate)
+    plain = create_server(tmp_path)
+    server = NodeServer(plain.settings, plain.bootstrap, Tls(plain.tls.dialer, certificates))
+    caplog.clear()
+    server.health.check([], None)
+    assert caplog.messages == server.status().problems
+    assert len(caplog.messages) == 2
+    assert 'side="clients_ca"' in server.metrics()
+
+
+async def test_only_restart_after_a_failure_is_unplanned(tmp_path: Path) -> None:
+    for expected, fails in (0, True), (1, False), (0, False):
+        async with running(tmp_path) as server:
+            assert f"\nraftsql_unplanned_restart {expected}.0" in server.metrics()
+            if fails:
+                loop_of(server).fail(OSError("injected"))
