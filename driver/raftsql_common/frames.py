@@ -217,8 +217,8 @@ class Timeouts(_Strict, frozen=True):
     transaction_ms: Number = 0
     idle_ms: Number = 0
     uncontended_ms: Number = 0
-    """How long a cursor, or a transaction that blocks no writer, may be idle. This value can only
-    extend the node's own limits."""
+    """How long a transaction that blocks no writer may be idle. This value can only extend
+    the node's own limits."""
 
 
 TIMEOUT_PRAGMAS: Final = {
@@ -495,8 +495,6 @@ class ErrorCode(IntEnum):
     IN_PROGRESS = 45
     """A VACUUM is still running, and the message says how far it is. Retry at once with the same
     sequence number."""
-    CURSOR_EXPIRED = 46
-    """The cursor was idle or open for too long, or never existed. Don't retry automatically."""
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True, gc=False):

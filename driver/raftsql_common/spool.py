@@ -19,7 +19,7 @@ from tempfile import SpooledTemporaryFile
 from typing import Final
 
 MAX_MEMORY_BYTES: Final = 4 << 20
-"""Maximum size of a spool in memory. A larger spool moves to a temporary file."""
+"""Default for the size beyond which a spool moves from memory to a temporary file."""
 
 _LENGTH: Final = struct.Struct("<I")
 
@@ -30,11 +30,14 @@ class Spool:
     The methods raise OSError if the temporary file can't be written or read.
     """
 
-    def __init__(self, directory: Path | None = None) -> None:
+    def __init__(
+        self, directory: Path | None = None, *, max_memory_bytes: int | None = None
+    ) -> None:
         """Create an empty spool whose temporary file goes in `directory` (`TMPDIR` by default)."""
         self.size = 0
         """The size of the spool in bytes, including the length prefix of each record."""
         self._file = SpooledTemporaryFile(dir=str(directory) if directory else None)  # noqa: SIM115
+        self._max_memory_bytes = MAX_MEMORY_BYTES if max_memory_bytes is None else max_memory_bytes
         self._lock = threading.Lock()
 
     def append(self, *parts: bytes | memoryview) -> None:
@@ -55,7 +58,7 @@ class Spool:
     def write(self, data: bytes | memoryview) -> None:
         """Add raw bytes."""
         with self._lock:
-            if self.size + len(data) > MAX_MEMORY_BYTES:
+            if self.size + len(data) > self._max_memory_bytes:
                 self._file.rollover()
             self._file.seek(self.size)
             self._file.write(data)

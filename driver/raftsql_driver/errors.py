@@ -287,7 +287,6 @@ CLASS_BY_ERROR_CODE: Final[dict[int, type[Error]]] = {
     ErrorCode.TRANSACTION_TIMEOUT: TransactionTimeout,
     ErrorCode.SERIALIZATION: SerializationFailure,
     ErrorCode.CURSOR_CLOSED: OperationalError,
-    ErrorCode.CURSOR_EXPIRED: OperationalError,
     ErrorCode.TOO_STALE: TooStale,
     ErrorCode.BAD_REQUEST: ProgrammingError,
     ErrorCode.UNAUTHENTICATED: AuthenticationFailed,

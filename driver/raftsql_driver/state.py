@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
+from weakref import WeakSet
 
 from raftsql_common.frames import Interrupt, Run, Settings, Work
 from raftsql_driver import conninfo, timeouts
@@ -43,6 +44,11 @@ _BOOKMARK_PREFIX: Final = "raftsql:1:"
 _MAX_INDEX_DIGITS: Final = 18
 """Maximum number of digits in a bookmark's log index. A bookmark may come from an untrusted source
 such as a cookie, and a larger index would not fit in a frame."""
+
+
+class OpenResult(Protocol):
+    def release(self) -> None:
+        """Release the unfetched rows on the node."""
 
 
 class ConnectionState:
@@ -80,6 +86,8 @@ class ConnectionState:
         self.visit = Visit()
         self.latest: Run | None = None
         """The request for the most recent statement, which `interrupt` cancels."""
+        self.open_results: WeakSet[OpenResult] = WeakSet()
+        """The results to release when the connection closes, because its stream stays open."""
         self.interrupts = 0
         """The number of calls of `interrupt`."""
 

@@ -67,4 +67,6 @@ def for_exclusive(current: Timeouts | None) -> Timeouts:
 
 def for_migration(current: Timeouts | None) -> Timeouts:
     """Return the timeouts for a migration. Values that are already higher are kept."""
-    return Timeouts(*(max(ms, MIGRATION_MS) for ms in structs.astuple(current or Timeouts())))
+    current = current or Timeouts()
+    raised = {name: max(getattr(current, name), MIGRATION_MS) for name in TIMEOUT_PRAGMAS.values()}
+    return structs.replace(current, **raised)

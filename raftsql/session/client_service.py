@@ -36,9 +36,6 @@ from raftsql_common import frames
 if TYPE_CHECKING:
     from raftsql.session.tracing import Tracing
 
-EXPIRE_SECONDS = 5.0
-"""Interval between sweeps for expired cursors."""
-
 
 class ClientService:
     """Opens and tracks the streams of a node's clients. Rejects clients until `attach` is
@@ -69,7 +66,6 @@ class ClientService:
 
     def start(self, jobs: Jobs) -> None:
         """Start the periodic work. Call this after `attach`."""
-        jobs.repeat("cursor_expiry", self._expire_idle, EXPIRE_SECONDS)
         jobs.repeat("client_liveness", self._check_liveness, LIVENESS_CHECK_SECONDS)
 
     @property
@@ -90,10 +86,6 @@ class ClientService:
             )
         if self.is_leaving:
             raise CallRejected("this node is shutting down; try another node", status)
-
-    def _expire_idle(self) -> None:
-        for stream in self.streams:
-            stream.cursors.expire(self.database.now_ms())
 
     def _check_liveness(self) -> None:
         self.disconnect_unresponsive_nodes()

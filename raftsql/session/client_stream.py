@@ -107,7 +107,7 @@ class ClientStream:
         """An event that is set when the stream must be closed, for example because this node is
         shutting down."""
         self.identity = StreamIdentity(context.authenticator, database, caller)
-        self.cursors = OpenCursors(database.now_ms)
+        self.cursors = OpenCursors()
         self.requests = OpenRequests(
             self.responses, self.cursors, self.quota, context.metrics, context.tracing,
             context.forwarder.leader_address,
@@ -318,8 +318,6 @@ class ClientStream:
         size = REQUEST_BYTES + 2 * len(run.body) + VALUE_BYTES * admitted.values
         has_begun = run.transaction != 0 and run.transaction in self.transactions
         self.requests.admit(self._quota_of(run), size, has_begun=has_begun)
-        if run.timeouts is not None:
-            self.requests.cursor_idle_ms = self.identity.timeouts(run).uncontended_ms
         if run.transaction:
             self.transactions.run(run, admitted)
         else:
@@ -327,7 +325,6 @@ class ClientStream:
 
     def _fetch(self, fetch: frames.Fetch) -> None:
         self.transactions.touch(fetch.transaction)
-        self.requests.cursor_idle_ms = self.cursors.idle_ms(fetch.cursor)
         requests, cursor = self.requests, self.cursors.pop(fetch.cursor)
         if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
             requests.track(fetch.id, None, Kind.FORWARDED)
@@ -335,8 +332,7 @@ class ClientStream:
         elif isinstance(cursor, RemoteCursor):
             self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the connection to the leader was lost")
         elif cursor is None:
-            reason = "cannot fetch the remaining rows: the cursor has expired; run the query again"
-            self.reject(fetch.id, ErrorCode.CURSOR_EXPIRED, reason)
+            self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the result is no longer open")
         else:
             read = Read(
                 cursor.sql, None, Responder(requests, fetch.id), page_rows=fetch.page_rows,

@@ -17,7 +17,7 @@ from raftsql.engine.queries.reader import Page
 from raftsql.limits.quota import QUOTA_EXCEEDED, Quota
 from raftsql.replica.database import Poll, Read, RequestError, TransactionRequest, Write
 from raftsql.session import responses
-from raftsql.session.cursors import Cursor, OpenCursors, RemoteCursor
+from raftsql.session.cursors import OpenCursors, RemoteCursor
 from raftsql.session.forwarding import Upstream
 from raftsql.session.metrics import (
     DONE,
@@ -72,10 +72,6 @@ class OpenRequests:
         """The quota of the user who sent the current frame."""
         self.size = 0
         """The number of bytes to charge for the current frame if it becomes an open request."""
-        self.cursor_idle_ms = 0
-        """The idle timeout that the current frame requests for its cursor, or 0 for the default."""
-        self._cursor_idle_ms: dict[int, int] = {}
-        """The same value for each open request that has one."""
         self._polls: dict[int, tuple[Poll, Quota, int]] = {}
         """The open Watch requests. Watch requests are excluded from the latency metrics, because
         they are expected to wait."""
@@ -111,7 +107,8 @@ class OpenRequests:
         """Set the charge for the current frame. Raises RequestError if it doesn't fit."""
         if not quota.fits(size, has_begun=has_begun):
             raise RequestError(ErrorCode.OVERLOADED, QUOTA_EXCEEDED)
-        self.quota, self.size, self.cursor_idle_ms = quota, size, 0
+        self.quota = quota
+        self.size = size
 
     def track(self, number: int, request: Request, kind: Kind) -> RequestSpan | None:
         """Register an open request.
@@ -121,8 +118,6 @@ class OpenRequests:
         """
         self._open[number] = (request, kind, self.arrived, self.arrived_ms, self.quota, self.size)
         self.quota.charge(self.size)
-        if self.cursor_idle_ms:
-            self._cursor_idle_ms[number] = self.cursor_idle_ms
         if not self.trace or self._tracing is None:
             return None
         span = self._tracing.start_span(self.trace, kind, self.arrived)
@@ -136,13 +131,8 @@ class OpenRequests:
         self._polls[number] = (poll, self.quota, self.size)
         self.quota.charge(self.size)
 
-    def add_cursor(self, number: int, cursor: Cursor) -> int:
-        """Keep the remaining rows of an open request, and return their cursor number."""
-        return self.cursors.add(cursor, self._cursor_idle_ms.get(number, 0))
-
     def untrack(self, number: int) -> None:
         """Remove a request from the open requests without recording an outcome."""
-        self._cursor_idle_ms.pop(number, None)
         if (opened := self._open.pop(number, None)) is not None:
             *_, quota, size = opened
             quota.release(size)
@@ -152,8 +142,6 @@ class OpenRequests:
         """Remove a request from the open requests and record its outcome, because the response is
         being sent."""
         opened = self._open.pop(number, None)
-        if self._cursor_idle_ms:
-            self._cursor_idle_ms.pop(number, None)
         if opened is not None:
             trace = self._end_span(number, outcome) if self._spans else ""
             request, kind, arrived, queued_ms, quota, size = opened
@@ -249,7 +237,7 @@ class Responder(msgspec.Struct):
             return
         if page.more is not None:
             page.more.sql = requests.sql_of(self.request)
-        cursor = 0 if page.more is None else requests.add_cursor(self.request, page.more)
+        cursor = 0 if page.more is None else requests.cursors.add(page.more)
         requests.done(self.request, DONE, page.length)
         requests.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
@@ -276,7 +264,7 @@ class Responder(msgspec.Struct):
                     rest.close()
                 self.overflow(size, frame.index)
                 return
-            cursor = 0 if rest is None else requests.add_cursor(self.request, rest)
+            cursor = 0 if rest is None else requests.cursors.add(rest)
             frame = msgspec.structs.replace(frame, cursor=cursor)
         requests.done(self.request, outcome_of(frame))
         requests.responses.put(frame, size)

@@ -29,9 +29,9 @@ CONSTANTS = {
         "raftsql.replica.write_queue.scheduler.UNCONTENDED_IDLE_MS"
     ),
     "Age of a transaction's snapshot": "raftsql.replica.write_queue.scheduler.MAX_READ_VIEW_AGE_MS",
-    "Lifetime of a partly fetched result": (
-        "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
-    ),
+    "Size of a WAL that": "raftsql.replica.checkpoints.rules.LARGE_WAL_BYTES",
+    "Size of a result in a temporary file": "raftsql.replica.checkpoints.rules.STORED_RATIO",
+    "Hard bound of the WAL": "raftsql.replica.checkpoints.rules.MIN_BOUND_BYTES",
     "Time that a backup, a restore": "raftsql_shell.admin.ELECTION_SECONDS",
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
     "Size of the copy": "raftsql_driver.local.copy.MAX_COPY_BYTES",

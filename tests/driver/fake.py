@@ -366,7 +366,7 @@ class Connection:
             open_cursor = self.cursors.pop(frame.cursor, None)
             if open_cursor is None:
                 return f.ErrorResponse(
-                    frame.id, f.ErrorCode.CURSOR_EXPIRED, "the cursor has expired"
+                    frame.id, f.ErrorCode.CURSOR_CLOSED, "the result is no longer open"
                 )
             cursor, first = open_cursor
             page = self.page(frame.id, None, cursor, frame.page_rows)

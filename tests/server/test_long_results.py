@@ -10,7 +10,6 @@ import grpc
 import pytest
 
 import raftsql as client
-from raftsql.replica.reads.worker_pool import MAX_CURSORS
 from raftsql_proto.admin_pb2 import MetricsRequest
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from tests.support.admin_cluster import AdminCluster
@@ -62,13 +61,28 @@ def test_open_result_does_not_see_later_writes(
 def test_abandoned_results_release_their_snapshots(
     nodes: AdminCluster, connection: client.Connection
 ) -> None:
-    for _ in range(MAX_CURSORS + 2):
+    for _ in range(10):
         for (number, _), _ in zip(connection.execute(ALL), connection.execute(ALL), strict=True):
             if number > 10_500:
                 break
         connection.rollback()
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (ROWS,)
     connection.rollback()
+    wait_until_snapshots_close(nodes)
+
+
+def test_closing_a_connection_releases_its_results(
+    nodes: AdminCluster, connection: client.Connection
+) -> None:
+    other = client.connect(nodes.url, autocommit=True)
+    cursor = other.execute(ALL)
+    other.close()
+    wait_until_snapshots_close(nodes)
+    with pytest.raises(client.ProgrammingError):
+        cursor.fetchall()
+
+
+def wait_until_snapshots_close(nodes: AdminCluster) -> None:
     with grpc.insecure_channel(nodes.addresses[nodes.leader() - 1]) as channel:
         metrics = partial(AdminStub(channel).Metrics, MetricsRequest())
         none = re.compile(r"^raftsql_read_snapshots\b.* 0.0$", re.MULTILINE)

@@ -18,7 +18,7 @@ from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
 from raftsql.replica.requests import RequestError
-from raftsql.session import client_stream, cursors, responses
+from raftsql.session import client_stream, responses
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import Access, Role, User
@@ -323,38 +323,15 @@ def test_sends_large_result_in_pages(harness: StreamHarness) -> None:
     assert harness.stage.io.readers.holds == 0
 
 
-def test_cursor_closes_on_release_or_idle_timeout(harness: StreamHarness) -> None:
-    for _ in range(2):
-        page = harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
-        assert harness.stage.io.readers.holds == 1
-        if page.cursor == 1:
-            harness.send(Release(page.cursor))
-        else:
-            harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
-            harness.stream.cursors.expire(harness.stage.now)
-        assert harness.stage.io.readers.holds == 0
-        assert (
-            harness.request(Fetch(harness.next_id(), page.cursor)).error_code
-            == ErrorCode.CURSOR_EXPIRED
-        )
-
-
-@pytest.mark.slow
-def test_cursor_expires_at_max_age(harness: StreamHarness) -> None:
-    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
-    page = harness.request(harness.run(endless))
-    for _ in range(cursors.MAX_CURSOR_AGE_MS // cursors.MAX_CURSOR_IDLE_MS):
-        harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS)
-        harness.stream.cursors.expire(harness.stage.now)
-        page = harness.request(Fetch(harness.next_id(), page.cursor))
-        assert page.cursor
-    harness.stage.advance(1_000)
-    harness.stream.cursors.expire(harness.stage.now)
+def test_cursor_lasts_for_hours_until_it_is_released(harness: StreamHarness) -> None:
+    page = harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
+    harness.stage.advance(5 * 3_600_000)
+    page = harness.request(Fetch(harness.next_id(), page.cursor))
+    assert frames.decode_rows(page.rows)[0] == [10_001]
+    harness.send(Release(page.cursor))
     assert harness.stage.io.readers.holds == 0
-    assert (
-        harness.request(Fetch(harness.next_id(), page.cursor)).error_code
-        == ErrorCode.CURSOR_EXPIRED
-    )
+    late = harness.request(Fetch(harness.next_id(), page.cursor))
+    assert late.error_code == ErrorCode.CURSOR_CLOSED
 
 
 def test_disconnect_closes_cursors_and_transactions(harness: StreamHarness) -> None:
@@ -557,17 +534,6 @@ def test_releases_remote_cursor_on_leader(follower: StreamHarness) -> None:
     assert upstream.released == [7, 8]
     follower.stream.relay(3, remote_page(6), upstream)
     assert upstream.released == [7, 8, 6]
-
-
-def test_remote_cursor_expires_when_idle(follower: StreamHarness) -> None:
-    upstream: Any = FakeUpstream()
-    follower.stream.relay(1, remote_page(7), upstream)
-    (page,) = follower.received()
-    follower.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
-    follower.stream.cursors.expire(follower.stage.now)
-    assert upstream.released == [7]
-    assert follower.stream.is_idle
-    assert follower.request(Fetch(2, page.cursor)).error_code == ErrorCode.CURSOR_EXPIRED
 
 
 def test_relayed_page_that_overflows_queue_fails_without_disconnect(
@@ -807,17 +773,6 @@ def test_raising_a_timeout_requires_schema_permission(
 
 
 PATIENT = frames.Timeouts(uncontended_ms=600_000)
-
-
-@pytest.mark.parametrize("user", [ANN, REA], ids=["writer", "reader"])
-def test_writer_can_extend_idle_timeout_of_cursor(harness: StreamHarness, user: User) -> None:
-    client = logged_in(user, harness.stage)
-    page = client.request(client.run(f"{NUMBERS} SELECT i FROM n", timeouts=PATIENT))
-    for _ in range(2 if user is ANN else 1):
-        harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
-        client.stream.cursors.expire(harness.stage.now)
-        page = client.request(Fetch(client.next_id(), page.cursor))
-        assert isinstance(page, frames.Page) == (user is ANN)
 
 
 @pytest.mark.parametrize("is_contended", [False, True])

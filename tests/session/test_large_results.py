@@ -11,8 +11,8 @@ from typing import Any
 import apsw
 import pytest
 
+from raftsql.engine.errors import StatementFailure
 from raftsql.engine.transactions import large_results
-from raftsql.session import cursors
 from raftsql.sql.commands import Done, ErrorCode
 from raftsql_common.frames import Begin, Commit, Fetch, Release, decode_rows
 from raftsql_common.spool import Spool
@@ -95,17 +95,23 @@ def test_concurrent_commit_compares_the_last_page(
         assert isinstance(outcome, Done)
 
 
-def test_cursor_expires_only_after_its_transaction_has_ended(client: StreamHarness) -> None:
+def test_cursor_outlasts_its_transaction_by_hours(client: StreamHarness) -> None:
     begin(client)
-    read, abandoned = query(client), query(client)
-    later = client.stage.now + 2 * cursors.MAX_CURSOR_AGE_MS
-    client.stream.cursors.expire(later)
+    read = query(client)
     assert isinstance(commit(client), Done)
-    client.stream.cursors.expire(later + 1)
+    client.stage.advance(5 * 3_600_000)
     assert list(rows_from(client, read)) == EXPECTED
-    client.stream.cursors.expire(later + cursors.MAX_CURSOR_IDLE_MS + 1)
-    response = client.request(Fetch(client.next_id(), abandoned.cursor))
-    assert response.error_code == ErrorCode.CURSOR_EXPIRED
+
+
+def test_one_user_cannot_take_all_open_results(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_results, "MAX_OPEN_RESULTS", 2)
+    rows = apsw.Connection(":memory:").execute("SELECT 1")
+    kept = [large_results.store(tmp_path, 1, [], (), rows)]
+    with pytest.raises(StatementFailure):
+        large_results.store(tmp_path, 1, [], (), rows)
+    kept.append(large_results.store(tmp_path, 2, [], (), rows))
 
 
 def test_open_results_are_limited(client: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,6 +83,7 @@ class CheckpointedNode:
         self.machine = Machine(path, vfs)
         self.machine.run("CREATE TABLE t (n, pad); INSERT INTO t VALUES (0, NULL)")
         self.applied = 0
+        self.room_bytes = 1 << 40
         self.readers = Readers(path)
         self.jobs = CheckpointJobs(path, lambda: self.machine, disk)
         self.checkpoints = Checkpoints(self, self.readers.pool)
@@ -119,6 +120,7 @@ class CheckpointedNode:
             file_bytes=wal_file_bytes(self.path),
             is_writing=bool(self.writer_thread.pending),
             in_transaction=self.machine.in_transaction,
+            room_bytes=self.room_bytes,
         )
         self.checkpoints.tick(sample, self.now_ms)
         self.timeline.run(self.timeline.now + TICK_MS * MS, max_steps=100_000)

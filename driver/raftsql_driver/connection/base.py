@@ -378,6 +378,8 @@ class BaseConnection(Generic[CursorT]):
         self._transactions.abandon()
         if not self._state.closed:  # Two threads or tasks may close the connection concurrently.
             self._state.closed = True
+            for result in list(self._state.open_results):
+                result.release()
             self._state.cluster.release()
 
     def __del__(self) -> None:

@@ -69,7 +69,7 @@ _ROWS_LOST: Final = (ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER, ErrorCode.SH
 because a follower that forwards rows returns this code after the leader has failed."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class RemainingRows:
     """The rows after the current page, which are still on the node."""
 
@@ -351,6 +351,7 @@ class BaseCursor(Generic[ConnectionT]):
                 self._remaining = RemainingRows(
                     cluster, result.node, result.serial, page.cursor, current
                 )
+                self._connection._state.open_results.add(self._remaining)
             self._load(decode_rows(page.rows), page.columns or [])
         elif done is not None:
             if traits.counts:

@@ -2,7 +2,7 @@
 
 A worker has one read-only connection for each of its read views, and runs one query at a time. The
 node numbers the read views. A worker exchanges length-prefixed msgpack messages with its node over
-a socket pair. `Query` and `Fetch` get a `Response`. The other requests have no response.
+a socket pair. Only `Query`, `Fetch` and `Store` get a `Response`.
 
 `QueryWorker` handles the requests without depending on a separate process, so the simulator can
 use the class directly.
@@ -33,6 +33,7 @@ from raftsql.engine.queries.reader import (
     ReadCancelled,
     Reader,
 )
+from raftsql.engine.queries.stored_rows import StorableCursor
 from raftsql.engine.queries.temporary_files import ReserveVFS, use_directory
 from raftsql.engine.statements.like import LIKE_IS_STORED, is_stored_like_error
 from raftsql.raft.messages import ORIGIN, Position
@@ -113,7 +114,13 @@ class DropCaches(_Message, tag=15):
     """A request to give back all memory that the open read views don't need."""
 
 
-Request = Query | Fetch | CloseCursor | CloseView | Interrupt | DropCaches
+class Store(_Message, tag=16):
+    """A request to store one more page of a read view's results. No `Query` may follow."""
+
+    view: int
+
+
+Request = Query | Fetch | Store | CloseCursor | CloseView | Interrupt | DropCaches
 
 
 class Rows(_Message, tag=20):
@@ -141,8 +148,19 @@ class Corrupted(_Message, tag=22):
         return DatabaseCorrupted(Path(self.path), apsw.exception_for(apsw.SQLITE_IOERR_DATA))
 
 
+class Stored(_Message, tag=23):
+    """The outcome of `Store`."""
+
+    size_bytes: int
+    is_complete: bool
+    """Whether all rows are stored, so that the read view no longer holds the WAL."""
+
+
+Outcome = Rows | Stored | Failed | Unavailable | Corrupted
+
+
 class Response(_Message):
-    outcome: Rows | Failed | Unavailable | Corrupted
+    outcome: Outcome
     position: Position
     """The log position of a transaction's read view."""
     is_open: bool
@@ -186,7 +204,7 @@ class _View:
         self.case_sensitive_like = case_sensitive_like
         self.position: Position | None = None
         """The position of the read view, while a transaction keeps it."""
-        self.cursors: dict[int, LocalCursor] = {}
+        self.cursors: dict[int, StorableCursor] = {}
         self._cache_size_bytes = 0
         self._measured_misses = 0
 
@@ -194,6 +212,16 @@ class _View:
         if size_bytes != self._cache_size_bytes:
             self.reader.control(f"PRAGMA cache_size = -{size_bytes >> 10}", can_cache=False)
             self._cache_size_bytes = size_bytes
+
+    def store_page(self, limits: PageLimits) -> Stored:
+        """Store one page, and end SQLite's transaction once no cursor needs it."""
+        cursors = [cursor for cursor in self.cursors.values() if cursor.needs_view]
+        size_bytes = cursors[0].store_page(limits) if cursors else 0
+        is_complete = not any(cursor.needs_view for cursor in cursors)
+        if is_complete:
+            self.position = None
+            self.reader.end_transaction()
+        return Stored(size_bytes, is_complete)
 
     def cached_bytes(self) -> int:
         """Return the size of the cached pages. Open cursors may pin more than the cache holds."""
@@ -228,7 +256,7 @@ class QueryWorker:
 
     def handle(self, request: Request) -> Response | None:
         match request:
-            case Query() | Fetch():
+            case Query() | Fetch() | Store():
                 return self._respond(request)
             case CloseCursor(number, cursor) if number in self.views:
                 if (closed := self.views[number].cursors.pop(cursor, None)) is not None:
@@ -266,8 +294,8 @@ class QueryWorker:
             self._latest.reader.connection.release_memory()
         self._latest = view
 
-    def _respond(self, request: Query | Fetch) -> Response:
-        outcome: Rows | Failed | Unavailable | Corrupted
+    def _respond(self, request: Query | Fetch | Store) -> Response:
+        outcome: Outcome
         try:
             outcome = self._execute(self._view_for(request), request)
         except (ReadCancelled, ReadBusy) as error:
@@ -275,6 +303,8 @@ class QueryWorker:
             outcome = LIKE_IS_STORED if is_stored_like else Unavailable(str(error))
         except FatalReadError:
             outcome = Corrupted(str(self._path))
+        except OSError as error:
+            outcome = Unavailable(f"cannot use a temporary file: {error}")
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
         self._release_if_unused(request.view)
@@ -287,7 +317,7 @@ class QueryWorker:
         is_usable &= view.reader.connection.in_transaction
         return Response(outcome, view.position, True, is_usable, held, cached)
 
-    def _view_for(self, request: Query | Fetch) -> _View:
+    def _view_for(self, request: Query | Fetch | Store) -> _View:
         """Return the read view in which to run `request`."""
         view = self.views.get(request.view)
         if view is None:
@@ -300,18 +330,20 @@ class QueryWorker:
         self._switch_to(view)
         return view
 
-    def _execute(self, view: _View, request: Query | Fetch) -> Rows | Failed:
+    def _execute(self, view: _View, request: Query | Fetch | Store) -> Rows | Stored | Failed:
         reader = view.reader
         if isinstance(request, Query):
             if request.in_transaction and view.position is None:
                 reader.open_view()
                 view.position = reader.position()
-            return _outcome(view, self._first_page(view, request), next(self._numbers))
+            return self._outcome(view, self._first_page(view, request), next(self._numbers))
+        if isinstance(request, Store):
+            return view.store_page(PageLimits(expired=self._interrupted))
         limits = PageLimits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         cursor = view.cursors.pop(request.cursor)
         try:
             view.resize_cache(request.cache_size_bytes)
-            return _outcome(view, reader.next(cursor, limits), request.cursor)
+            return self._outcome(view, cursor.next_page(limits), request.cursor)
         finally:
             if request.cursor not in view.cursors:
                 cursor.close()
@@ -328,6 +360,22 @@ class QueryWorker:
                     raise
         view.resize_cache(SMALL_CACHE_BYTES)
         return _run(view, query, self._interrupted)
+
+    def _outcome(self, view: _View, page: Page | Failed, number: int) -> Rows | Failed:
+        """Convert `page` to a response. If more rows remain, keep the cursor under `number`."""
+        if isinstance(page, Failed):
+            return page
+        cursor = page.more
+        if len(page.rows) > MAX_LENGTH:
+            if cursor is not None:
+                cursor.close()
+            return _ROW_TOO_LARGE
+        if isinstance(cursor, LocalCursor):
+            cursor = StorableCursor(view.reader, cursor, self._path.parent)
+        if not isinstance(cursor, StorableCursor):
+            return Rows(page.columns, page.rows, page.length, None)
+        view.cursors[number] = cursor
+        return Rows(page.columns, page.rows, page.length, number)
 
     def _release_if_unused(self, number: int) -> None:
         view = self.views.get(number)
@@ -346,20 +394,6 @@ class QueryWorker:
 def _run(view: _View, query: Query, expired: Expired) -> Page | Failed:
     limits = PageLimits(query.max_rows, MAX_PAGE_BYTES, expired)
     return view.reader.first(query.sql, query.parameters, query.counters, limits, query.permissions)
-
-
-def _outcome(view: _View, page: Page | Failed, number: int) -> Rows | Failed:
-    """Convert `page` to a response. If more rows remain, store the cursor under `number`."""
-    if isinstance(page, Failed):
-        return page
-    if len(page.rows) > MAX_LENGTH:
-        if page.more is not None:
-            page.more.close()
-        return _ROW_TOO_LARGE
-    if not isinstance(page.more, LocalCursor):
-        return Rows(page.columns, page.rows, page.length, None)
-    view.cursors[number] = page.more
-    return Rows(page.columns, page.rows, page.length, number)
 
 
 def is_out_of_memory(outcome: object) -> bool:

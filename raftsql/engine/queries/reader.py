@@ -139,18 +139,10 @@ class Page(msgspec.Struct, frozen=True):
 
 
 class ServerCursor(ABC):
-    """The unfetched rows of a result. An open cursor keeps its read view open."""
+    """The unfetched rows of a result."""
 
     sql: str = ""
     """The query. The cursor's owner sets this field, to attribute the later pages to the query."""
-    began_ms: int | None = None
-    """The time in milliseconds at which the client received the first page. The cursor's owner sets
-    this field."""
-
-    @property
-    def may_expire(self) -> bool:
-        """Whether the limits on a cursor's idle time and age apply at the moment."""
-        return True
 
     @abstractmethod
     def close(self) -> None:

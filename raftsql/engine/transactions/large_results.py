@@ -12,13 +12,14 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import apsw
 
 from raftsql.engine.errors import StatementFailure, disk_full
 from raftsql.engine.queries.reader import LocalCursor, PageLimits, Row
 from raftsql.engine.statements.runner import NO_COUNT
+from raftsql.sql.access import share_left
 from raftsql.sql.commands import Column, Done, ErrorCode, Failed
 from raftsql_common.spool import Spool
 
@@ -31,11 +32,12 @@ _LENGTH_BYTES: Final = 4
 _TOO_MANY_RESULTS: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_NOMEM,
-    f"too many partly fetched results of write transactions (maximum {MAX_OPEN_RESULTS}); fetch the"
-    " remaining rows of earlier queries, or close their cursors",
+    f"too many partly fetched results of write transactions (maximum {MAX_OPEN_RESULTS}, of which"
+    " one user may have half); fetch the remaining rows of earlier queries, or close their cursors",
 )
 
-_spools: Final[WeakSet[Spool]] = WeakSet()
+_spools: Final[WeakKeyDictionary[Spool, int]] = WeakKeyDictionary()
+"""The open spools, each with its user."""
 
 
 class LargeResult(Done, frozen=True, kw_only=True):
@@ -53,16 +55,17 @@ class LargeResult(Done, frozen=True, kw_only=True):
 
 
 def store(
-    directory: Path, columns: list[Column], fetched: tuple[Row, ...], cursor: apsw.Cursor
+    directory: Path, user: int, columns: list[Column], fetched: tuple[Row, ...], cursor: apsw.Cursor
 ) -> LargeResult:
     """Store the rows in `fetched` and the remaining rows of `cursor` in `directory`.
 
     The statement's `Check` limits the time and the disk space. Raises StatementFailure.
     """
-    if len(_spools) >= MAX_OPEN_RESULTS:
+    users = list(_spools.values())
+    if share_left(users.count(user) if user else 0, len(users), MAX_OPEN_RESULTS) <= 0:
         raise StatementFailure(_TOO_MANY_RESULTS, ran=False)
     spool, digest, page_count = Spool(directory), blake2b(digest_size=16), 0
-    _spools.add(spool)
+    _spools[spool] = user
     rows, has_more = LocalCursor("", columns, cursor, fetched), True
     try:
         while has_more:
@@ -72,7 +75,7 @@ def store(
             page_count, has_more = page_count + 1, page.more is not None
     except BaseException as error:
         spool.close()
-        _spools.discard(spool)
+        del _spools[spool]
         if not isinstance(error, OSError):
             raise
         problem = f"the leader cannot store the query's result: {error}"

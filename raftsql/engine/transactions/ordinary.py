@@ -296,7 +296,7 @@ class OpenTransaction:
         return result, outcome
 
     def _store(self, columns: list[Column], fetched: tuple[Row, ...], cursor: apsw.Cursor) -> Done:
-        return large_results.store(self._writer.path.parent, columns, fetched, cursor)
+        return large_results.store(self._writer.path.parent, self._user, columns, fetched, cursor)
 
     def _outcome_of(self, error: Exception, statement: Statement | ExecuteMany) -> _Outcome:
         statements = self._writer.statements

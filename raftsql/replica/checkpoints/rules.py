@@ -8,11 +8,15 @@ The WAL can restart only after a checkpoint that no write has overtaken, so the 
 finish each checkpoint. The checkpoint thread leaves it as little as possible: it works in rounds,
 each of which copies what was committed during the previous one.
 
-The restart also needs a moment without read views. On a busy node, that moment may never come,
-although each view is short. The WAL then consists of a part that the oldest view still needs, and a
-*wasted* part that was copied while the restart was blocked. Once the wasted part is large, the node
-makes a *gap*: new read views wait, the open ones get a moment to finish, and the rest are closed.
-One long read view wastes nothing, because no checkpoint gets past it.
+The restart also needs a moment without read views. While the WAL is small, they may stay open:
+
+1. Once the WAL is large, the rest of each partly fetched result is stored, which releases its view.
+2. On a busy node, the moment may never come, although each view is short. The WAL then consists of
+   a part that the oldest view still needs, and a *wasted* part that was copied while the restart
+   was blocked. Once that part is large, the node makes a *gap*: new read views wait, the open ones
+   get a moment to finish, and the rest are closed. That ends only work that can be retried. One
+   long read view wastes nothing, because no checkpoint gets past it.
+3. Once the WAL exceeds its hard bound, the node makes a gap that closes every read view.
 """
 
 from __future__ import annotations
@@ -38,12 +42,24 @@ MAX_WAL_FILE_BYTES: Final = 16 << 20
 RETRY_MS: Final = 1_000
 """Delay before the next round, after the WAL could not restart."""
 
+LARGE_WAL_BYTES: Final = 256 << 20
+"""WAL size in bytes above which the read views that prevent a restart are in the way."""
+
+STORED_RATIO: Final = 4
+"""Maximum size of a stored result, relative to the WAL that it holds. The query may be endless."""
+
+MIN_BOUND_BYTES: Final = 32 << 20
+"""The WAL's hard bound on a disk that has no room."""
+
 MAX_WASTED_BYTES: Final = 512 << 20
 """Size of the WAL's wasted part above which the node makes a gap."""
 
 WASTE_RATIO: Final = 4
 """The wasted part must also be this many times the needed part, so that a gap spares a long read
 view until closing it gains much more than it loses."""
+
+GAP_GROWTH: Final = 1.125
+"""The factor by which the WAL must grow after a gap that has failed, before the next one."""
 
 FINISH_MS: Final = 500
 """Time that open read views get to finish in a gap."""
@@ -111,6 +127,13 @@ class Sample(NamedTuple):
     in_transaction: bool = False
     is_suspended: bool = False
     """Whether the database is unusable, for example during a repair."""
+    room_bytes: int = 0
+    """This database's share of the disk space that is free beyond the reserve."""
+
+    @property
+    def bound_bytes(self) -> int:
+        """The WAL's hard bound, which leaves room to copy the WAL into the database file."""
+        return max(self.room_bytes // 2, MIN_BOUND_BYTES)
 
 
 class Threads(Protocol):
@@ -120,6 +143,11 @@ class Threads(Protocol):
 
 class ReadViews(Protocol):
     """The clients' read views. `WorkerPool` documents the methods."""
+
+    @property
+    def has_unstored_results(self) -> bool: ...
+
+    def store_results(self, *, each_bytes: int, total_bytes: int) -> None: ...
 
     def pause(self) -> None: ...
 
@@ -139,7 +167,8 @@ class Blockage:
     repeats: int = 0
     """The number of attempts since the one that first stopped at `progress`."""
     copied_at_gap: int = 0
-    """The copied bytes when the last gap began. Only progress justifies another gap."""
+    """The copied bytes when the last gap began. Without progress, a backup is in the way."""
+    wal_at_gap: int = 0
 
 
 class Checkpoints:
@@ -249,12 +278,22 @@ class Checkpoints:
         else:
             blockage.repeats = blockage.repeats + 1 if blockage.progress == self._progress else 0
             blockage.progress = self._progress
+        if self._sample.wal_bytes > min(LARGE_WAL_BYTES, self._sample.bound_bytes // 2):
+            self._views.store_results(
+                each_bytes=STORED_RATIO * self._sample.wal_bytes,
+                total_bytes=self._sample.room_bytes // 2,
+            )
         if self.gap_began_ms is None and self._needs_gap(blockage):
             blockage.copied_at_gap = blockage.progress.copied_bytes
+            blockage.wal_at_gap = self._sample.wal_bytes
             self.gap_began_ms = now_ms
             self._views.pause()
 
     def _needs_gap(self, blockage: Blockage) -> bool:
+        if self._sample.wal_bytes < GAP_GROWTH * blockage.wal_at_gap:
+            return False
+        if self._sample.wal_bytes > self._sample.bound_bytes:
+            return True
         copied = blockage.progress.copied_bytes
         wasted = copied - blockage.first_bytes
         needed = self._sample.wal_bytes - copied
@@ -265,10 +304,18 @@ class Checkpoints:
         if elapsed_ms >= MAX_GAP_MS:
             self._end_gap()
         elif elapsed_ms >= FINISH_MS:
-            size = self._sample.wal_bytes >> 20
+            self._close_views()
+
+    def _close_views(self) -> None:
+        size = self._sample.wal_bytes >> 20
+        if self._sample.wal_bytes > self._sample.bound_bytes:
+            reason = f"the WAL has grown to {size} MiB, and the node's disk has no room for more"
+        elif self._views.has_unstored_results:
+            return  # A result can't be retried, and closing only the others would gain nothing.
+        else:
             reason = f"overlapping reads have let the WAL grow to {size} MiB"
-            if closed := self._views.evict(reason):
-                log.warning("closed %d read snapshots, because %s", closed, reason)
+        if closed := self._views.evict(reason):
+            log.warning("closed %d read snapshots, because %s", closed, reason)
 
     def _end_gap(self) -> None:
         self.gap_began_ms = None

@@ -68,6 +68,11 @@ class DiskSpace:
         self.cluster_is_low = False
         """Whether this node is the leader and too few voters have enough free disk space."""
 
+    @property
+    def room_bytes(self) -> int:
+        """This database's share of the space that is free beyond the reserve."""
+        return max(self.free_bytes - self.reserve_bytes, 0) // self.shares
+
     def _measure(self) -> None:
         disk = shutil.disk_usage(self._database.parent)
         configured = min(self.min_free_bytes, disk.total // 5)

@@ -26,18 +26,27 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from itertools import count
 from typing import Final, Protocol, assert_never
 
 import apsw
 
 from raftsql.engine.queries import read_worker
-from raftsql.engine.queries.read_worker import Corrupted, Request, Response, Rows, Unavailable
+from raftsql.engine.queries.read_worker import (
+    Corrupted,
+    Outcome,
+    Request,
+    Response,
+    Rows,
+    Stored,
+    Unavailable,
+)
 from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerCursor
 from raftsql.engine.transactions.read_set import ReadSet, RecordedRead
 from raftsql.raft.messages import ORIGIN
 from raftsql.replica.reads.memory_budget import MemoryBudget, Usage
-from raftsql.replica.requests import Read, is_abandoned, out_of_time
+from raftsql.replica.requests import CommandReply, Read, is_abandoned, out_of_time
 from raftsql.sql.access import Access, share_left
 from raftsql.sql.commands import ErrorCode, Failed
 from raftsql.sql.timeouts import statement_timeout_message
@@ -51,7 +60,7 @@ MAX_MEMORY_BYTES: Final = 1 << 30
 MAX_HELD: Final = 1_024
 """Maximum number of read views that stay open between requests."""
 
-MAX_CURSORS: Final = 8
+MAX_CURSORS: Final = 100
 """Maximum number of partly read results in one transaction."""
 
 GRACE_MS: Final = 1_000
@@ -87,6 +96,8 @@ class _State(Enum):
     OPEN = "open"
     FINISHING = "finishing"
     """The read view closes when its reads and cursors are done."""
+    STORED = "stored"
+    """Like FINISHING, but the cursors' rows are in files, and SQLite's transaction has ended."""
     CLOSED = "closed"
 
 
@@ -114,8 +125,16 @@ class ReadView:
         self.host: _Host | None = None
         self.memory_bytes = 0
         """The growth of the worker's memory during this read view's requests."""
+        self.stored_bytes = 0
+        self.page_timeout_ms = 0
+        """The longest statement timeout of the cursors, which also limits storing a page."""
         self.jobs: deque[_Job] = deque()
         """The unfinished reads, in order. Only the first one can be running or in a queue."""
+
+    @property
+    def has_unstored_results(self) -> bool:
+        """Whether only partly read results keep SQLite's transaction open."""
+        return self.state is _State.FINISHING and bool(self.running)
 
     def finish(self) -> None:
         """Close the read view as soon as its reads and cursors are done."""
@@ -158,6 +177,10 @@ class _Job:
 
     The deadline is set when the job is cancelled or times out, and the client receives an error.
     """
+
+
+class _StoreJob(_Job):
+    """The pool's own request to store one page of a read view's results."""
 
 
 class _Queue(dict[int, OrderedDict[_Job, None]]):
@@ -216,6 +239,8 @@ class WorkerPool:
         self._idle: dict[Worker, _Host] = {}
         """The other workers, in the order in which they became idle."""
         self._is_paused = False
+        self._max_stored_each = 0
+        self._max_stored_total = 0
         self.kills = 0
         """Number of workers that ignored an interrupt, ran out of memory or crashed."""
 
@@ -231,9 +256,10 @@ class WorkerPool:
 
     @property
     def views(self) -> set[ReadView]:
-        """The read views that are open in workers."""
+        """The read views in workers that may hold the WAL."""
         hosted = (view for host in self._hosts.values() for view in host.views)
-        return {*hosted, *(job.view for job in self._running.values())}
+        in_use = (job.view for job in self._running.values())
+        return {view for view in (*hosted, *in_use) if view.state is not _State.STORED}
 
     @property
     def workers(self) -> int:
@@ -299,10 +325,13 @@ class WorkerPool:
         while self._waiting and (job := self._next_job()) is not None:
             self._waiting.discard(job)
             try:
-                self._start(job)
+                if (refusal := _reason_not_to_start(job)) is None:
+                    self._start(job)
             except ReadBusy as error:
+                refusal = ErrorCode.OVERLOADED, str(error)
+            if refusal is not None:
                 self._remove(job)
-                self._reject(job, ErrorCode.OVERLOADED, str(error))
+                self._reject(job, *refusal)
                 self.release_unused(job.view)
 
     def _admit(self) -> None:
@@ -329,11 +358,6 @@ class WorkerPool:
 
     def _start(self, job: _Job) -> None:
         read, view = job.read, job.view
-        if job.cursor is None and len(view.running) >= MAX_CURSORS:
-            raise ReadBusy(
-                f"too many partly read results in this transaction (maximum {MAX_CURSORS});"
-                " finish or close one"
-            )
         if view.host is None:
             view.host = self._choose_host(view.user)
             view.host.views[view] = None
@@ -341,7 +365,9 @@ class WorkerPool:
         max_rows = read.page_rows or MAX_PAGE_ROWS
         cache_size = self.memory.cache_size(view.host, self._hosts.values(), len(self._running))
         request: Request
-        if job.cursor is not None:
+        if isinstance(job, _StoreJob):
+            request = read_worker.Store(view.number)
+        elif job.cursor is not None:
             request = read_worker.Fetch(view.number, job.cursor.number, max_rows, cache_size)
         else:
             permissions = self._access().permissions(read.counters.user)
@@ -399,7 +425,8 @@ class WorkerPool:
         if view.state is _State.CLOSED:
             self._release_if_empty(host)
         else:
-            view.position = response.position
+            if response.position != ORIGIN:
+                view.position = response.position
             self._remove(job)
             if not response.is_open:
                 self._leave_host(view, is_open=False)
@@ -416,7 +443,7 @@ class WorkerPool:
             self._limit_memory()
         self.dispatch()
 
-    def _finish(self, job: _Job, outcome: Rows | Failed | Unavailable | Corrupted) -> None:
+    def _finish(self, job: _Job, outcome: Outcome) -> None:
         match outcome:
             case Corrupted():
                 self._fail(outcome.error())
@@ -430,6 +457,10 @@ class WorkerPool:
                 self._reject(
                     job, ErrorCode.CURSOR_CLOSED if job.cursor else ErrorCode.OVERLOADED, message
                 )
+            case Stored():
+                self._page_stored(job.view, outcome)
+            case Failed() if isinstance(job, _StoreJob):
+                self._reject(job, ErrorCode.CURSOR_CLOSED, outcome.message)
             case Rows(cursor=int()) if job.view.host is not None and not job.view.stays_open:
                 self._keep_first_page(job, outcome)
             case Rows() | Failed():
@@ -461,6 +492,7 @@ class WorkerPool:
                 timeout_ms = read.statement_timeout_ms
                 cursor = job.cursor or WorkerCursor(self, view, outcome.cursor, timeout_ms)
                 view.running.add(cursor)
+                view.page_timeout_ms = max(view.page_timeout_ms, timeout_ms)
             page = Page(outcome.columns, outcome.rows, outcome.length, cursor)
         if job.cursor is not None:
             if job.cursor.recorded is not None:
@@ -595,7 +627,7 @@ class WorkerPool:
 
     def release_unused(self, view: ReadView) -> None:
         """Close `view` if no read or cursor needs it."""
-        if view.state is _State.FINISHING and not (view.jobs or view.running):
+        if view.state in (_State.FINISHING, _State.STORED) and not (view.jobs or view.running):
             self.close_views([view], "its transaction or result has ended")
             if self._at_limit:
                 self.dispatch()
@@ -668,6 +700,47 @@ class WorkerPool:
 
     # Making room for a restart of the WAL, and stopping.
 
+    @property
+    def has_unstored_results(self) -> bool:
+        """Whether closing all read views would lose a result that its client can't retry."""
+        return any(view.has_unstored_results for view in self._held)
+
+    def store_results(self, *, each_bytes: int, total_bytes: int) -> None:
+        """Start moving partly read results to files, unless a transaction needs their read view.
+
+        A result that exceeds `each_bytes`, or its user's share of `total_bytes`, keeps its read
+        view until a later call allows more.
+        """
+        self._max_stored_each = each_bytes
+        self._max_stored_total = total_bytes
+        for user in {view.user for view in self._held}:
+            self._store_page(user)
+
+    def _store_page(self, user: int) -> None:
+        """Store a page of the user's smallest result. A user has one such job at a time."""
+        own = [view for view in self._held if view.user == user]
+        if any(isinstance(job, _StoreJob) for view in own for job in view.jobs):
+            return
+        unstored = (view for view in own if view.has_unstored_results)
+        smallest = min(unstored, key=lambda view: view.stored_bytes, default=None)
+        if smallest is None or smallest.stored_bytes >= self._max_stored_each:
+            return
+        own_bytes = sum(view.stored_bytes for view in own)
+        total_bytes = sum(view.stored_bytes for view in self._held)
+        if self._has_share(own_bytes, total_bytes, self._max_stored_total):
+            reply = CommandReply(rejected=partial(self._store_failed, smallest))
+            read = Read("", None, reply, statement_timeout_ms=smallest.page_timeout_ms)
+            self._enqueue(_StoreJob(read, smallest))
+
+    def _page_stored(self, view: ReadView, stored: Stored) -> None:
+        view.stored_bytes += stored.size_bytes
+        if stored.is_complete and view.state is _State.FINISHING:
+            view.state = _State.STORED
+        self._store_page(view.user)
+
+    def _store_failed(self, view: ReadView, _: ErrorCode, message: str) -> None:
+        self.close_views([view], f"it made the WAL grow, and storing its rows failed: {message}")
+
     def pause(self) -> None:
         """Make new read views wait until `resume` is called."""
         self._is_paused = True
@@ -677,10 +750,12 @@ class WorkerPool:
         self.dispatch()
 
     def evict(self, reason: str) -> int:
-        """Close all read views that are open in workers, and return their number."""
-        views = [view for host in self._hosts.values() for view in host.views]
+        """Close all read views that hold the WAL, and return their number."""
+        hosted = (view for host in self._hosts.values() for view in host.views)
+        views = [view for view in hosted if view.state is not _State.STORED]
         for host in list(self._running):  # A query may ignore an interrupt, and keep its view.
-            self._forget(host.worker)
+            if not any(view.state is _State.STORED for view in host.views):
+                self._forget(host.worker)
         self.close_views(views, reason)
         return len(views)
 
@@ -704,6 +779,23 @@ _CRASHED: Final = Failed(
     "the worker process that ran the query has crashed or was killed. The system may be out of"
     " memory: see max_read_memory_bytes and max_read_workers",
 )
+
+
+def _reason_not_to_start(job: _Job) -> tuple[ErrorCode, str] | None:
+    """Return the error for a job that its read view can't run, or None."""
+    view = job.view
+    if isinstance(job, _StoreJob):
+        return None if view.running else (ErrorCode.CURSOR_CLOSED, "the results have ended")
+    if job.cursor is not None:
+        return None
+    if view.state is _State.STORED:
+        return ErrorCode.TRANSACTION_ABORTED, "the transaction has released its read snapshot"
+    if len(view.running) >= MAX_CURSORS:
+        return ErrorCode.BAD_REQUEST, (
+            f"too many partly read results in this transaction (maximum {MAX_CURSORS}); fetch the"
+            " remaining rows of earlier queries, or close their cursors"
+        )
+    return None
 
 
 def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raftsql.replica.checkpoints.rules import LARGE_WAL_BYTES
 from raftsql.replica.requests import PendingWrites
 from raftsql.replica.write_queue.transactions import (
     TRANSFERRING,
@@ -32,8 +33,8 @@ from raftsql.sql.timeouts import timeout_message
 UNCONTENDED_IDLE_MS = 60_000
 """Idle timeout for a transaction that blocks no other writer.
 
-Such a transaction still delays checkpoints or background commands. If the connection's own idle
-timeout is longer, the longer timeout applies.
+Such a transaction still delays checkpoints or background commands. If it has only read, it may be
+idle until the WAL is large. If the connection's own idle timeout is longer, that timeout applies.
 """
 
 MAX_READ_VIEW_AGE_MS = 3_600_000
@@ -194,8 +195,15 @@ class TransactionScheduler:
             if transaction.state in (State.READING, State.UNLOCKED) and transaction.has_responded
         ]:
             limit_ms = _uncontended_idle_ms(reading)
-            if reading.is_idle_unlocked(now_ms, limit_ms):
+            is_idle = reading.is_idle_unlocked(now_ms, limit_ms)
+            if is_idle and reading.state is State.UNLOCKED:
                 _time_out(reading, "idle_transaction_timeout", limit_ms, "the client was idle")
+            elif is_idle and self._context.io.machine.wal_bytes > LARGE_WAL_BYTES:
+                reading.end(
+                    ErrorCode.TRANSACTION_ABORTED,
+                    f"the transaction was rolled back: it was idle for over {limit_ms // 1000} s,"
+                    f" and its snapshot has let the WAL grow beyond {LARGE_WAL_BYTES >> 20} MiB",
+                )
             elif now_ms - reading.began_ms > MAX_READ_VIEW_AGE_MS:
                 reading.end(
                     ErrorCode.TRANSACTION_TIMEOUT,

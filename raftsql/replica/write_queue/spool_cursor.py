@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.replica.requests import Reply
@@ -15,23 +13,12 @@ from raftsql_common.spool import MAX_MEMORY_BYTES
 class SpoolCursor(ServerCursor):
     """Sends a stored result page by page. It needs neither a read view nor the write lock."""
 
-    def __init__(
-        self, result: LargeResult, index: int, io: WriterIO, has_ended: Callable[[], bool]
-    ) -> None:
-        """Create a cursor for a result that was read at log index `index`.
-
-        `has_ended` returns whether the result's transaction has ended.
-        """
+    def __init__(self, result: LargeResult, index: int, io: WriterIO) -> None:
+        """Create a cursor for a result that was read at log index `index`."""
         self._result: LargeResult | None = result
         self._pages = enumerate(result.pages(), 1)
         self._index = index
         self._io = io
-        self._has_ended = has_ended
-
-    @property
-    def may_expire(self) -> bool:
-        """Whether the transaction has ended. A migration may write for hours while it iterates."""
-        return self._has_ended()
 
     def send_page(self, reply: Reply) -> None:
         """Respond with the next page, and close the cursor after the last one."""

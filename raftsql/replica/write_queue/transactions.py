@@ -669,7 +669,7 @@ class ClientTransaction:
             self._abandon(request, "the statement finished")
         elif isinstance(result, LargeResult):
             self.successes += 1
-            cursor = SpoolCursor(result, self._node.log.committed, self._io, lambda: self.has_ended)
+            cursor = SpoolCursor(result, self._node.log.committed, self._io)
             cursor.send_page(request.reply)
         else:
             self.successes += isinstance(result, Done)
@@ -765,8 +765,8 @@ class ClientTransaction:
     def is_idle_unlocked(self, now_ms: int, timeout_ms: int) -> bool:
         """Return whether the client has been idle, without the write lock, beyond `timeout_ms`.
 
-        Time with a partly read result doesn't count as idle, because cursors have their own
-        timeout.
+        Time with a partly read result doesn't count as idle, because the client may be working
+        through a page.
         """
         if self._view is not None and self._view.running:
             self._touched_ms = now_ms

@@ -394,7 +394,6 @@ def test_lost_rows_are_not_requested_again(failure: Any, kind: type[errors.Error
         (error_response(ErrorCode.CURSOR_CLOSED), True),
         (error_response(ErrorCode.NOT_LEADER), True),
         (error_response(ErrorCode.SHUTTING_DOWN), True),
-        (error_response(ErrorCode.CURSOR_EXPIRED), False),
         (LATE, False),
     ],
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -106,3 +106,23 @@ def test_gap_ends_although_a_backup_prevents_the_restart(node: Node) -> None:
         for _ in range(rules.MAX_GAP_MS // 100):
             node.step()
         assert held_back.reply.value is not None
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_only_the_hard_bound_ends_a_result_that_is_too_large_to_store(
+    node: Node, monkeypatch: pytest.MonkeyPatch, has_room: bool
+) -> None:
+    """An export begins its second table, and all that its first table held is now wasted."""
+    monkeypatch.setattr(rules, "STORED_RATIO", 0)
+    monkeypatch.setattr(rules, "MIN_BOUND_BYTES", 0)
+    first = node.begin()
+    for _ in range(2 * MAX_WASTED_COMMITS):
+        node.step()
+    cursor = node.readers.read("SELECT n FROM t, json_each('[1, 2]')", page_rows=1).more
+    node.end(first)
+    if not has_room:
+        node.room_bytes = node.machine.wal_bytes
+    for _ in range(20):
+        node.step()
+    with nullcontext() if has_room else pytest.raises(Rejected, match="no room"):
+        assert node.readers.next_page(cursor).length == 1

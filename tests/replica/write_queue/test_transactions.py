@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftsql.engine.queries.reader import Page
+from raftsql.replica.checkpoints.rules import LARGE_WAL_BYTES
 from raftsql.replica.requests import Read
 from raftsql.replica.write_queue.scheduler import MAX_READ_VIEW_AGE_MS, UNCONTENDED_IDLE_MS
 from raftsql.replica.write_queue.transactions import TransactionRequest
@@ -79,6 +80,7 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
     (rest,) = client.select(endless).cursors
     assert rest is not None
+    single_node.io.machine.wal_bytes = LARGE_WAL_BYTES + 1
     for _ in range(3):
         single_node.advance(UNCONTENDED_IDLE_MS // 2 + 1)
         page = single_node.io.readers.next_page(rest)
@@ -87,7 +89,7 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
     single_node.advance(UNCONTENDED_IDLE_MS)
     assert client.select("SELECT 1").rows == [[1]]
     single_node.advance(UNCONTENDED_IDLE_MS + 1)
-    assert client.select("SELECT 1").error_code is ErrorCode.TRANSACTION_TIMEOUT
+    assert client.select("SELECT 1").error_code is ErrorCode.TRANSACTION_ABORTED
 
 
 @only_path("general")
