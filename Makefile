@@ -151,11 +151,12 @@ build/django-$(DJANGO): | $(STAMP)
 simulate: $(STAMP) ## Run the deterministic Raft simulator (SEEDS=5000)
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS)
 
-simulate-replicas: $(STAMP) ## Run the replica simulator in each of its modes (REPLICA_SEEDS=500)
+simulate-replicas: $(STAMP) ## Run the replica simulator in each of its modes, and the checkpoint simulator (REPLICA_SEEDS=500)
 	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS)
 	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS) --chunked
 	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS) --corrupt
 	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS) --mixed
+	$(BIN)/python -m tests.simulator.checkpoints --seeds $(REPLICA_SEEDS)
 
 mutants: $(STAMP) ## Check that the simulator detects every injected bug
 	$(BIN)/python -m tests.simulator --injected-bugs

@@ -48,7 +48,7 @@ class PowerVFS(apsw.VFS):
         """Write the files to `directory` as a power loss would leave them."""
         directory.mkdir()
         for name in self.durable.keys() | self.unsynced.keys():
-            if name.endswith("-shm"):
+            if not name or name.endswith("-shm"):  # A temporary file has no name.
                 continue
             image = bytearray(self.durable.get(name, b""))
             for offset, data in self.unsynced.get(name, []):
