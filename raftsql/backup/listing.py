@@ -28,10 +28,10 @@ log = logging.getLogger("raftsql.backup")
 SEGMENTS_PER_DIRECTORY: Final = 1_000
 """An object store lists this many files in one request."""
 
-MAX_RECENT_DIRECTORIES: Final = 20
+MAX_RECENT_DIRECTORIES: Final = 12
 """Maximum number of directories in which a new leader traces the log back to a base backup.
 
-They hold over two days at the default interval. Beyond them, the leader takes a new base backup.
+They hold over 30 hours at the default interval. Beyond them, the leader takes a new base backup.
 """
 
 _LOG: Final = "log"
