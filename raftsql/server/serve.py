@@ -15,7 +15,9 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from grpc_health.v1 import health, health_pb2
@@ -24,10 +26,17 @@ from raftsql.auth.secret import SecretFileError
 from raftsql.auth.tls import CertificateFileError
 from raftsql.cluster.bootstrap import Bootstrap, JoinError
 from raftsql.engine.errors import StateMachineStopped
+from raftsql.net.dialer import host_and_port
 from raftsql.server import logs, tracing
 from raftsql.server.logs import ExitContext, exit_code, exit_message
 from raftsql.server.node import NodeServer
-from raftsql.server.settings import Configuration, ServeSettings, SettingsError, merge_reloaded
+from raftsql.server.settings import (
+    Configuration,
+    ServeSettings,
+    SettingsError,
+    is_loopback,
+    merge_reloaded,
+)
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.errors import DatabaseBehind, StorageError
 from raftsql.util.threads import JobThread
@@ -47,6 +56,9 @@ FILE_THREADS: Final = 4
 """The number of threads for `asyncio.to_thread`, which mostly read and delete files."""
 
 STOP_SIGNALS: Final = signal.SIGTERM, signal.SIGINT
+
+LOOKUP_SECONDS: Final = 1.0
+"""Maximum time by which the check of the advertised name delays the start."""
 
 STARTUP_ERRORS = (JoinError, StorageError, StateMachineStopped, DatabaseBehind, OSError)
 
@@ -120,6 +132,8 @@ async def _serve(
         loop.add_signal_handler(signal.SIGHUP, lambda: reload(server.settings, read, server.reload))
     health_service = health.aio.HealthServicer()
     await health_service.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
+    if server.has_ports:
+        await warn_if_name_is_local(settings.advertise)
     await server.listen(health_service)
     http_servers = _start_http_servers(server)
     systemd = Systemd(os.environ)
@@ -130,7 +144,8 @@ async def _serve(
             datadir = await _unless_stopped(_open_data_dir(bootstrap, settings.lease_ms), stop)
             if datadir is None:
                 return 0
-            database = server.start(datadir)
+            with systemd.feeding_from_thread():  # SQLite reads the whole WAL, which may be huge.
+                database = server.start(datadir)
         except STARTUP_ERRORS as error:
             return _report_failure(error, server.exit_context())
         gc.freeze()  # Exclude these long-lived objects from later garbage collections.
@@ -158,6 +173,27 @@ async def _serve(
         if spans is not None:
             tracing.close(spans)
     return Restart() if restarts and not stop.is_set() else 0
+
+
+async def warn_if_name_is_local(advertise: str) -> None:
+    """Warn if the advertised name resolves only to loopback, as a host's own does on Debian."""
+    if is_loopback(advertise):
+        return
+    host, port = host_and_port(advertise)
+    try:
+        async with asyncio.timeout(LOOKUP_SECONDS):
+            found = await asyncio.to_thread(socket.getaddrinfo, host, port)
+    except (OSError, UnicodeError):
+        return  # The other nodes report a name that they can't resolve.
+    addresses = [ip_address(address[0]) for *_, address in found]
+    if all(address.is_loopback for address in addresses):
+        log.warning(
+            "the advertised name %s resolves only to the loopback address %s on this machine; other"
+            " machines can connect only if listen has an IP address, such as 0.0.0.0, instead of"
+            " that name",
+            host,
+            addresses[0],
+        )
 
 
 def _handle_stop_signals(server: NodeServer, stop: asyncio.Event) -> None:
@@ -282,6 +318,23 @@ class Systemd:
             self.notify("WATCHDOG=1")
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._alive_seconds, self.feed_watchdog)
+
+    @contextlib.contextmanager
+    def feeding_from_thread(self) -> Iterator[None]:
+        """Keep notifying the watchdog while the `with` block holds up the event loop."""
+        done = threading.Event()
+
+        def feed() -> None:
+            while not done.is_set():
+                self.notify("WATCHDOG=1")
+                done.wait(self._alive_seconds)
+
+        if self._address and self._alive_seconds:
+            threading.Thread(target=feed, name="watchdog", daemon=True).start()
+        try:
+            yield
+        finally:
+            done.set()
 
     def close(self) -> None:
         if self._timer is not None:

@@ -6,12 +6,13 @@ import asyncio
 import logging
 import os
 import resource
+import select
 import signal
 import socket
 import subprocess
+import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from threading import Thread
 
 import grpc
 import pytest
@@ -19,11 +20,13 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import raftsql
 from raftsql.databases.host import HostServer
-from raftsql.server.serve import Systemd, reload
+from raftsql.server import serve
+from raftsql.server.serve import Systemd, reload, warn_if_name_is_local
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
+from raftsql.storage.datadir import DataDir
 from tests.support.archive import write_key_file
 from tests.support.nodes import Node
-from tests.support.server import parse_configuration, parse_settings
+from tests.support.server import create_server, parse_configuration, parse_settings
 from tests.support.waiting import wait_until
 
 NO_NODE = "127.0.0.1:1"
@@ -39,6 +42,32 @@ def health(address: str, service: str = "") -> int:
         except grpc.RpcError as error:
             logging.getLogger(__name__).info("health check failed: %s", error)
             return 0
+
+
+@pytest.mark.parametrize(
+    ("host", "addresses", "warns"),
+    [
+        ("db1", ["127.0.1.1", "::1"], True),
+        ("db1", ["127.0.1.1", "10.0.0.1"], False),
+        ("unknown", [], False),
+        ("localhost", ["127.0.0.1"], False),
+    ],
+)
+async def test_warns_if_advertised_name_resolves_only_to_loopback(
+    host: str,
+    addresses: list[str],
+    warns: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def resolve(_: str, port: int) -> list[tuple[object, ...]]:
+        if not addresses:
+            raise socket.gaierror
+        return [(0, 0, 0, "", (address, port)) for address in addresses]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    await warn_if_name_is_local(f"{host}:4001")
+    assert bool(caplog.records) == warns
 
 
 @pytest.mark.e2e
@@ -219,6 +248,31 @@ async def test_feeds_watchdog_repeatedly() -> None:
         systemd.close()
 
 
+async def test_feeds_watchdog_while_database_opens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receiver, address = notify_socket()
+    monkeypatch.setenv("NOTIFY_SOCKET", address)
+    monkeypatch.setenv("WATCHDOG_USEC", "20000")
+    server, received = create_server(tmp_path), []
+
+    def open_slowly(datadir: DataDir) -> None:
+        datadir.close()
+        while select.select([receiver], [], [], 0)[0]:
+            receiver.recv(100)
+        received.extend(receiver.recv(100) for _ in range(3))
+        raise OSError("the test is over")
+
+    monkeypatch.setattr(server, "start", open_slowly)
+    with receiver:
+        await serve._serve(server.settings, None, lambda _: server)
+    assert received == [b"WATCHDOG=1"] * 3
+    wait_until(
+        lambda: all(thread.name != "watchdog" for thread in threading.enumerate()),
+        "the watchdog to depend on the event loop again",
+    )
+
+
 async def test_starts_no_timer_without_watchdog() -> None:
     systemd = Systemd({"NOTIFY_SOCKET": "/nowhere"})
     systemd.feed_watchdog()
@@ -238,7 +292,9 @@ def test_blocked_systemd_does_not_block_node(
             filling.connect("\0" + address[1:])
             while True:
                 filling.send(b"WATCHDOG=1")
-        notifier = Thread(target=Systemd({"NOTIFY_SOCKET": address}).notify, args=["WATCHDOG=1"])
+        notifier = threading.Thread(
+            target=Systemd({"NOTIFY_SOCKET": address}).notify, args=["WATCHDOG=1"]
+        )
         notifier.start()
         notifier.join(5)
         was_blocked = notifier.is_alive()
