@@ -38,8 +38,7 @@ from raftsql.cli.certificates import (
 from raftsql_shell.output import CommandError
 from raftsql_shell.shell import FAILED
 
-AUTHORITY_DAYS: Final = 3650
-NODE_DAYS: Final = 365
+DEFAULT_DAYS: Final = 3650
 MAX_DAYS: Final = 36_500
 
 _HOST_NAME: Final = re.compile(r"(\*\.)?([\w-]{1,63}\.)*(?!\d+$)\w[\w-]{0,62}", re.ASCII)
@@ -194,22 +193,19 @@ def _days(text: str) -> int:
     return int(text)
 
 
-def _common_flags(days: int) -> Flags:
-    return {
-        "--dir": {
-            "type": Path,
-            "default": Path("certs"),
-            "help": "Directory of the CA and the node certificates (default: %(default)s)",
-        },
-        "--days": {
-            "type": _days,
-            "default": days,
-            "metavar": "N",
-            "help": "Validity of the certificate in days (default: %(default)s)",
-        },
-    }
-
-
+_COMMON: Final[Flags] = {
+    "--dir": {
+        "type": Path,
+        "default": Path("certs"),
+        "help": "Directory of the CA and the node certificates (default: %(default)s)",
+    },
+    "--days": {
+        "type": _days,
+        "default": DEFAULT_DAYS,
+        "metavar": "N",
+        "help": "Validity of the certificate in days (default: %(default)s)",
+    },
+}
 _HOSTS: Final[Flags] = {
     "host": {
         "nargs": "+",
@@ -223,15 +219,15 @@ _FIRST_HOST: Final[Flags] = {
 }
 
 _ACTIONS: Final[dict[str, tuple[str, Flags, Callable[[argparse.Namespace], None]]]] = {
-    "create-ca": ("Create a certificate authority (CA)", _common_flags(AUTHORITY_DAYS), _create_ca),
+    "create-ca": ("Create a certificate authority (CA)", _COMMON, _create_ca),
     "create-node": (
         "Create the certificate and key of one node",
-        _HOSTS | _common_flags(NODE_DAYS),
+        _HOSTS | _COMMON,
         _create_node,
     ),
     "renew": (
         "Renew a node's certificate, keeping its key and names",
-        _FIRST_HOST | _common_flags(NODE_DAYS),
+        _FIRST_HOST | _COMMON,
         _renew,
     ),
 }

@@ -84,11 +84,16 @@ def test_added_node_uses_existing_ca() -> None:
 
 
 def test_renewal_changes_only_the_certificate() -> None:
+    assert cert("renew 10.0.0.1 --days 1") == 0
     before, expired = contents(), expiry(NODE / "node.crt")
     assert cert("renew 10.0.0.1 --days 400") == 0
     assert [path for path, _ in contents().items() - before.items()] == [NODE / "node.crt"]
     assert expiry(NODE / "node.crt") > expired
     load("db.example.com")
+
+
+def test_certificate_lasts_ten_years() -> None:
+    assert expiry(NODE / "node.crt") > datetime.now(UTC) + timedelta(days=3649)
 
 
 def test_certificate_does_not_outlast_ca() -> None:
