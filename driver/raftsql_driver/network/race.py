@@ -5,8 +5,9 @@ As in Happy Eyeballs (RFC 8305), attempts race each other:
 1. While no node has answered, a further attempt starts after a short delay, and the earlier ones
    stay open. The attempts cycle through the addresses, so even a single address is dialed again.
    It may be a load balancer, which chooses a node for each connection.
-2. The first node that answers wins, and the client logs in only there. A TCP connection is not an
-   answer, because the kernel accepts connections for a frozen process.
+2. The first node that answers wins, and the client proves its password only there. If the client
+   already has a token, every attempt sends it, after the TLS handshake if there is one. A TCP
+   connection is not an answer, because the kernel accepts connections for a frozen process.
 3. A failed attempt is followed at once by an address that has not been tried. The race is lost when
    all attempts have failed, or at the deadline. An attempt has no timeout of its own, so a slow
    name server, link or client only takes longer.
