@@ -13,5 +13,8 @@ raftsql:
     # The workstation's directory for the keys and passwords. Each cluster needs its own.
     raftsql_dir: ~/raftsql-cluster
 
+    # If the hosts are names, only a server itself can read its metrics, unless you set this address.
+    # raftsql_monitoring_listen: 0.0.0.0
+
     # Settings from docs/reference/configuration.md, such as `log_format: json`, other than those in vars.yml.
     raftsql_settings: {}

@@ -23,10 +23,19 @@
     - name: Check the settings
       ansible.builtin.assert:
         that: reserved == []
-        fail_msg: "Remove {{ reserved | join(', ') }} from raftsql_settings. The playbook sets that itself."
+        fail_msg: >-
+          Remove {{ reserved | join(', ') }} from raftsql_settings. The playbook sets that itself.
+          To bind other addresses, set raftsql_listen or raftsql_monitoring_listen.
         quiet: true
       vars:
         reserved: "{{ raftsql_settings | default({}) | list | intersect(default_settings | list) }}"
+
+    - name: Check that the service can see its directories
+      ansible.builtin.assert:
+        that: item is match('/(?!(home|root|tmp|var/tmp)(/|$))')
+        fail_msg: "The service can't use {{ item }}. Choose an absolute path outside /home, /root, /tmp and /var/tmp."
+        quiet: true
+      loop: "{{ writable_dirs }}"
 
     # Ansible's modules may not run on an unsupported Python.
     - name: Check Python
@@ -52,7 +61,7 @@
         if [ -d /opt/raftsql ] && [ ! -L /opt/raftsql ]
         then echo "The playbook can't take over a node that was installed by hand."; exit 1; fi
         if systemctl is-active --quiet raftsql && [ -e {{ (settings.data_dir ~ '/database.db') | quote }} ]
-        then echo running; fi
+        then echo running; grep ^monitoring_http /etc/raftsql/node.toml | cut -d '"' -f 2; fi
       register: service
       changed_when: false
 
@@ -130,6 +139,13 @@
           loop: "{{ groups.raftsql }}"
           when: (local ~ '/certs/' ~ item) is not directory
 
+        - name: Renew the certificates that expire soon
+          ansible.builtin.command:
+            argv: "{{ ['venv/bin/python', playbook_dir ~ '/steps.py', 'renew'] + groups.raftsql }}"
+            chdir: "{{ local }}"
+          register: renewal
+          changed_when: "'renewed' in renewal.stdout"
+
         - name: Write the administrator's shell environment
           ansible.builtin.copy:
             content: |
@@ -180,9 +196,38 @@
             chdir: "{{ release }}"
             creates: "{{ release }}/installed"
 
+    # An existing directory keeps its owner, because it may be /var/log.
+    - name: Create the directories of the archive and the audit log
+      ansible.builtin.command:
+        argv: [install, -d, -o, raftsql, -g, raftsql, -m, "700", "{{ item }}"]
+        creates: "{{ item }}"
+      loop: "{{ writable_dirs }}"
+
+    # Otherwise each leader would write a part of the archive to its own disk.
+    - name: Check that the nodes share the archive's directory
+      when: archive_dir != ''
+      vars:
+        probe: "{{ archive_dir | quote }}/.probe-"
+      block:
+        - name: Write a file as the service user
+          ansible.builtin.command: runuser -u raftsql -- install -m 600 /dev/null {{ probe }}{{ inventory_hostname }}
+          changed_when: false
+
+        - name: Read the files of all nodes
+          ansible.builtin.shell: |
+            for node in {{ groups.raftsql | join(' ') }}; do
+              runuser -u raftsql -- cat {{ probe }}$node ||
+                { echo 'All servers must mount the archive, and give the user raftsql the same ID.'; exit 1; }
+            done
+          changed_when: false
+      always:
+        - name: Delete the file
+          ansible.builtin.command: runuser -u raftsql -- rm -f {{ probe }}{{ inventory_hostname }}
+          changed_when: false
+
     - name: Read the node's state
       ansible.builtin.uri:
-        {url: "http://{{ settings.monitoring_http }}/metrics", use_proxy: false, return_content: true}
+        {url: "http://{{ old_monitoring_http }}/metrics", use_proxy: false, return_content: true}
       register: metrics
       failed_when: false
       no_log: true # The response is long.
@@ -225,7 +270,7 @@
       block:
         # A node that stays unready for longer than an election may need this update to recover.
         - name: Check whether the node is healthy
-          ansible.builtin.uri: {url: "http://{{ settings.monitoring_http }}/readyz", use_proxy: false}
+          ansible.builtin.uri: {url: "http://{{ old_monitoring_http }}/readyz", use_proxy: false}
           register: health
           until: health.status == 200
           retries: 10
@@ -284,11 +329,24 @@
       register: user
       changed_when: "'created' in user.stdout"
 
+    - name: Check that the archive works
+      ansible.builtin.shell:
+        cmd: . ./admin.env && python {{ playbook_dir | quote }}/steps.py check-archive
+        chdir: "{{ local }}"
+      delegate_to: localhost
+      become: false
+      environment: {GRPC_DNS_RESOLVER: native} # As the raftsql command does.
+      when: archive_to != ''
+      changed_when: false
+
     - name: Show how to connect
       ansible.builtin.debug:
         msg:
           - "The cluster is ready. Back up {{ local }}."
           - "Shell: . {{ (local ~ '/admin.env') | quote }} && raftsql"
+          - >-
+            Metrics: {{ inventory_hostname }} serves them on {{ settings.monitoring_http }}, without a login.
+            To change that address, set raftsql_monitoring_listen.
           - "Applications need a copy of certs/ca.crt, and the password in {{ local }}/app-password."
           - "Driver: raftsql.connect('raftsql://app@{{ nodes }}/?{{ tls }}', password=password)"
           - >-
@@ -297,3 +355,7 @@
           - >-
             Django: DATABASES = {'default': {'ENGINE': 'raftsql.django',
             'NAME': 'raftsql://{{ nodes }}/?{{ tls }}', 'USER': 'app', 'PASSWORD': password}}
+
+    - name: Report the renewed and the expiring certificates
+      ansible.builtin.debug: {msg: "{{ renewal.stdout_lines }}"}
+      when: renewal.stdout != ''

@@ -11,15 +11,24 @@ addresses: >-
 nodes: "{{ addresses | join(',') }}"
 tls: "sslrootcert={{ local | urlencode }}/certs/ca.crt"
 
+# A name is never bound, because a server may resolve its own name to 127.0.1.1.
+bind: >-
+  {{ raftsql_listen | default(inventory_hostname if inventory_hostname is search(':|^[0-9.]+$') else '0.0.0.0')
+     | regex_replace('^([^[]*:.*)$', '[\1]') }}
+# The monitoring port has no TLS and no login, so only the inventory can open it on all interfaces.
+monitoring_bind: >-
+  {{ raftsql_monitoring_listen | default('127.0.0.1' if bind in ['0.0.0.0', '[::]'] else bind)
+     | regex_replace('^([^[]*:.*)$', '[\1]') }}
+
 # Each release has its own virtual environment, so a running node's packages never change.
 build: "{{ (wheel.files[0].checksum ~ lookup('file', clone ~ '/constraints.txt')) | hash('sha256') }}"
 release: "/opt/raftsql-{{ ((build ~ python ~ interpreter.stdout_lines[-1]) | hash('sha256'))[:12] }}"
 
 default_settings:
   data_dir: /var/lib/raftsql/data
-  listen: "{{ host }}:4001"
+  listen: "{{ bind }}:4001"
   advertise: "{{ host }}:4001"
-  monitoring_http: "{{ host }}:4080"
+  monitoring_http: "{{ monitoring_bind }}:4080"
   # An empty node bootstraps only if all nodes in `join` are empty too. Otherwise it joins them.
   join: "{{ addresses }}"
   bootstrap_expect: "{{ addresses | length }}"
@@ -30,6 +39,21 @@ default_settings:
   tls_key: /etc/raftsql/node.key
   tls_ca: /etc/raftsql/ca.crt
 settings: "{{ default_settings | combine(raftsql_settings | default({})) }}"
+
+archive_to: "{{ settings.archive_to | default('') }}"
+archive_dir: >-
+  {{ archive_to | urlsplit('path') | urldecode if archive_to is match('file://')
+     else '' if '://' in archive_to else archive_to }}
+writable_dirs: "{{ [archive_dir, settings.audit_log | default('') | dirname] | select | list }}"
+
+# With the "-", the node starts even if a directory is missing.
+unit: |
+  {{ lookup('file', clone ~ '/deploy/systemd/raftsql.service') }}
+  {% for directory in writable_dirs %}
+
+  [Service]
+  ReadWritePaths="-{{ directory | replace('%', '%%') }}"
+  {% endfor %}
 
 # The first line names the release, so an upgrade is one more way in which a file can differ.
 node_toml: |
@@ -48,11 +72,11 @@ files:
   /etc/raftsql/admin-password: "{{ lookup('file', local ~ '/admin-password', rstrip=false) }}"
   /etc/raftsql/archive-key: "{{ lookup('file', local ~ '/archive-key', rstrip=false) }}"
   /etc/raftsql/environment: "{{ lookup('file', local ~ '/environment', rstrip=false) }}"
-  /etc/systemd/system/raftsql.service: >-
-    {{ lookup('file', clone ~ '/deploy/systemd/raftsql.service', rstrip=false) }}
+  /etc/systemd/system/raftsql.service: "{{ unit }}"
 certs: "{{ local }}/certs/{{ inventory_hostname }}"
 
 # What the server had when the run began.
 checksums: "{{ dict(installed.stdout_lines | map('split') | map('reverse') | map('list')) }}"
-running: "{{ service.stdout == 'running' }}"
+running: "{{ 'running' in service.stdout_lines }}"
+old_monitoring_http: "{{ service.stdout_lines[-1] if running else settings.monitoring_http }}"
 pending: /etc/raftsql/restart-pending

@@ -77,6 +77,7 @@ def test_all_expected_files_exist() -> None:
         "Dockerfile", "Dockerfile.dockerignore", "docker-compose.yml", "docker-compose.admin.yml",
         "raftsql.service", "node.toml", "alerts.yml", "prometheus.yml", "raftsql.json",
         "smoke-test.sh", "raftsql.yml", "restart.yml", "vars.yml", "inventory.example.yml",
+        "steps.py",
     }  # fmt: skip
 
 

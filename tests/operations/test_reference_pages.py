@@ -53,6 +53,6 @@ def test_operations_pages_name_only_existing_settings_metrics_and_fields() -> No
     known |= {f"raftsql_{metric.name}" for metric in METRICS}
     known |= set(NodeStatus.__struct_fields__)
     known |= {"run_transaction", "journal_size_limit", "rule_files"}  # Python, SQLite, Prometheus.
-    known.add("raftsql_settings")  # A variable of the playbook.
+    known |= {"raftsql_settings", "raftsql_listen", "raftsql_monitoring_listen"}  # The playbook.
     assert len(names) > 20
     assert names - known == set()
