@@ -299,16 +299,17 @@ class Systemd:
         self._address = environment.get("NOTIFY_SOCKET", "").replace("@", "\0", 1)
         self._alive_seconds = int(environment.get("WATCHDOG_USEC", "0") or 0) / 2e6
         self._timer: asyncio.TimerHandle | None = None
+        # Opened now, because a notification that lacks a descriptor could get the node killed.
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.settimeout(NOTIFY_SECONDS)
 
     def notify(self, *lines: str) -> None:
         """Send a notification on a best-effort basis."""
         if not self._address:
             return
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
-                connection.settimeout(NOTIFY_SECONDS)
-                connection.connect(self._address)
-                connection.send("\n".join(lines).encode())
+            self._socket.connect(self._address)  # systemd may have replaced its socket.
+            self._socket.send("\n".join(lines).encode())
         except OSError as error:
             log.warning("cannot notify systemd: %s", error)
 
@@ -339,3 +340,4 @@ class Systemd:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        self._socket.close()

@@ -11,8 +11,9 @@ import signal
 import socket
 import subprocess
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -219,20 +220,23 @@ def notify_socket() -> tuple[socket.socket, str]:
     return receiver, "@" + receiver.getsockname()[1:].decode()
 
 
-def test_sends_notification_lines_in_one_datagram() -> None:
+def test_sends_notification_lines_in_one_datagram_without_free_descriptors() -> None:
     receiver, address = notify_socket()
-    with receiver:
-        Systemd({"NOTIFY_SOCKET": address}).notify("READY=1", "MAINPID=7")
+    with receiver, closing(Systemd({"NOTIFY_SOCKET": address})) as systemd:
+        with patch("socket.socket", side_effect=OSError("too many open files")):
+            systemd.notify("READY=1", "MAINPID=7")
         assert receiver.recv(100) == b"READY=1\nMAINPID=7"
 
 
 def test_notify_does_nothing_without_systemd(caplog: pytest.LogCaptureFixture) -> None:
-    Systemd({}).notify("READY=1")
+    with closing(Systemd({})) as systemd:
+        systemd.notify("READY=1")
     assert caplog.records == []
 
 
 def test_logs_warning_if_notify_socket_is_missing(caplog: pytest.LogCaptureFixture) -> None:
-    Systemd({"NOTIFY_SOCKET": "/nowhere/at/all"}).notify("READY=1")
+    with closing(Systemd({"NOTIFY_SOCKET": "/nowhere/at/all"})) as systemd:
+        systemd.notify("READY=1")
     assert "cannot notify systemd" in caplog.text
 
 
@@ -284,7 +288,7 @@ def test_blocked_systemd_does_not_block_node(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     receiver, address = notify_socket()
-    with receiver:
+    with receiver, closing(Systemd({"NOTIFY_SOCKET": address})) as systemd:
         receiver.setblocking(False)
         filling = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         with filling, suppress(BlockingIOError):
@@ -292,9 +296,7 @@ def test_blocked_systemd_does_not_block_node(
             filling.connect("\0" + address[1:])
             while True:
                 filling.send(b"WATCHDOG=1")
-        notifier = threading.Thread(
-            target=Systemd({"NOTIFY_SOCKET": address}).notify, args=["WATCHDOG=1"]
-        )
+        notifier = threading.Thread(target=systemd.notify, args=["WATCHDOG=1"])
         notifier.start()
         notifier.join(5)
         was_blocked = notifier.is_alive()
