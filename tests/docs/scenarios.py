@@ -273,6 +273,7 @@ def deleted_accounts(session: Session) -> None:
     def wait_for_archives(_: Session, line: str) -> str:
         machines.wait_until_archived()
         wait_until_archived(orders.leader)
+        line = line.replace("5c1f0e7a9b3d2648", orders.main.leader()["cluster"])
         # No cluster was lost here, so the command notes that this is the cluster's own archive.
         return f"{line} 2>/dev/null"
 
