@@ -12,9 +12,12 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from raftsql.sql.classify import (
+    Call,
     Classification,
     FixedSetting,
     Mode,
+    Pinned,
+    Rejected,
     SettingChange,
     StatementKind,
     StatementRejected,
@@ -31,6 +34,7 @@ from raftsql.sql.commands import (
     decode_script,
     decode_statement,
 )
+from raftsql.sql.repeats import Shortened
 from raftsql.sql.validator import validate
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS, SEMICOLON, Control, tokenize
 
@@ -126,7 +130,7 @@ class StatementCache:
 
     def _remember(self, text: str) -> StatementInfo:
         check_length(len(text), MAX_STATEMENT_CHARACTERS, "statement")
-        result = self._old.get(text) or statement_info(text, self.mode)
+        result = self._old.get(text) or self._validate(text)
         if len(text) > MAX_CACHED_STATEMENT_LENGTH:
             return result
         if len(self._young) >= MAX_CACHED_STATEMENTS or self._characters > MAX_CACHED_CHARACTERS:
@@ -134,6 +138,32 @@ class StatementCache:
         self._young[text] = result
         self._characters += len(text)
         return result
+
+    def _validate(self, text: str) -> StatementInfo:
+        """Validate a statement, or reuse the result for the same statement with shorter lists."""
+        short = Shortened(text)
+        if short.text == text:
+            return statement_info(text, self.mode)
+        info = self.get(short.text)
+        validation = _with_original_positions(info.validation, short)
+        return info._replace(
+            text=text,
+            validation=validation,
+            message=rejection_message(text, validation) if isinstance(validation, Rejected) else "",
+            trimmed=info.trimmed and _trimmed(text),
+        )
+
+
+def _with_original_positions(validation: ValidationResult, short: Shortened) -> ValidationResult:
+    match validation:
+        case Pinned(calls):
+            positions = short.original_positions([call.position for call in calls])
+            return Pinned(tuple(map(Call, [call.name for call in calls], positions)))
+        case Rejected(position=position, length=length):
+            first, last = short.original_positions([position, position + length - 1])
+            return msgspec.structs.replace(validation, position=first, length=last - first + 1)
+        case _:
+            return validation
 
 
 T = TypeVar("T")

@@ -9,6 +9,7 @@ import re
 from collections.abc import Container, Iterator
 from typing import Final
 
+from raftsql.sql.repeats import Shortened
 from raftsql_common.tokens import (
     KEYWORDS,
     OPERATOR,
@@ -52,16 +53,17 @@ def normalize(sql: str) -> str:
     """Return a statement on one line, without its values and comments.
 
     Each literal and parameter becomes `?`, and so does the name of a savepoint, because ORMs
-    generate a new one for each use. A list of values after IN or VALUES becomes `(...)`.
+    generate a new one for each use. A list of values after IN or VALUES becomes `(...)`, and
+    a repeated row or WHEN branch appears once.
     """
-    text = sql[:MAX_EXAMINED_CHARACTERS]
+    text = Shortened(sql[:MAX_EXAMINED_CHARACTERS]).text
     shown, end = "", 0
     for part, start, part_end in _parts(text):
         if len(shown) > MAX_CHARACTERS:
             break
         shown += f" {part}" if shown and start > end else part
         end = part_end
-    is_cut = len(shown) > MAX_CHARACTERS or len(text) < len(sql)
+    is_cut = len(shown) > MAX_CHARACTERS or len(sql) > MAX_EXAMINED_CHARACTERS
     return f"{shown[:MAX_CHARACTERS]}…" if is_cut else shown.rstrip("; ")
 
 
