@@ -9,6 +9,7 @@ connections.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from threading import RLock
 from typing import Any, Final
@@ -30,6 +31,7 @@ from raftsql_driver.errors import (
     TransactionTimeout,
     Unavailable,
 )
+from raftsql_driver.sql.batches import MAX_INSERT_PARAMETERS, rows_per_insert
 from raftsql_driver.sqlalchemy.drop_table import must_keep_child_rows
 from raftsql_driver.sqlalchemy.migrations import (
     VERSION_COLUMN,
@@ -49,6 +51,7 @@ _ISOLATION_LEVELS: Final[dict[str, str | None]] = {
 serializable. An IMMEDIATE transaction acquires the write lock at its first statement, so it can't
 fail with a conflict. A CONCURRENT transaction holds no lock between statements."""
 
+_SUBQUERY: Final = re.compile(r"\bSELECT\b", re.IGNORECASE)
 
 MAX_IDLE_CONNECTIONS: Final = 256
 """Maximum number of idle connections in a pool that has no configured size."""
@@ -77,6 +80,29 @@ class RaftsqlCompiler(SQLiteCompiler):
     _locks = False
     """Whether any SELECT in the statement has a FOR UPDATE clause."""
 
+    _insertmanyvalues: Any = None
+    """SQLAlchemy's plan for inserting many rows per statement. Version 1.4 never sets it."""
+
+    def visit_insert(self, *args: Any, **kw: Any) -> str:
+        """Compile an INSERT, and let SQLAlchemy send many rows at once even if their order matters.
+
+        SQLite doesn't promise an order for RETURNING, so SQLAlchemy would insert a flush row by
+        row. The nodes' version returns the rows in the order of VALUES, which a test checks.
+        Sorting by the key instead, as on PostgreSQL, would mix up keys that are not rowids.
+
+        Upserts and subqueries may depend on the earlier rows, so they keep SQLAlchemy's behavior.
+        """
+        text: str = super().visit_insert(*args, **kw)
+        plan = self._insertmanyvalues
+        if plan and not plan.includes_upsert_behaviors and not _SUBQUERY.search(text):
+            self._insertmanyvalues = plan._replace(sort_by_parameter_order=False)
+        return text
+
+    def limit_clause(self, select: Any, **kw: Any) -> str:
+        """Write `LIMIT +?`, because SQLite compiles a query with `LIMIT ?` at every execution."""
+        text: str = super().limit_clause(select, **kw)
+        return text if kw.get("literal_binds") else text.replace("LIMIT ", "LIMIT +", 1)
+
     def for_update_clause(self, select: Any, **kw: Any) -> str:
         self._locks = True
         return ""
@@ -98,7 +124,7 @@ def _set_consistency(cursor: Any, level: str) -> None:
 
 
 class RaftsqlExecutionContext(SQLiteExecutionContext):
-    """Passes the `consistency` option to the cursor, and handles migration statements.
+    """Passes the `consistency` option to the cursor, sizes INSERTs, and handles migrations.
 
     Alembic's statements increase the connection's timeouts (see `migrations`). Some DROP TABLE
     statements are marked to run with foreign keys off (see `drop_table`).
@@ -112,6 +138,15 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
         if self.isddl and must_keep_child_rows(self.compiled.statement, self.root_connection.info):
             marked = f"DROP TABLE {KEEP_CHILD_ROWS}"
             self.statement = self.statement.replace("DROP TABLE", marked, 1)
+        if getattr(self.compiled, "_insertmanyvalues", None):
+            self._limit_rows_per_insert()
+
+    def _limit_rows_per_insert(self) -> None:
+        option = "insertmanyvalues_page_size"
+        configured = self.execution_options.get(option, self.dialect.insertmanyvalues_page_size)
+        rows = (row.values() if isinstance(row, dict) else row for row in self.parameters)
+        page_size = min(configured, rows_per_insert(rows))
+        self.execution_options = self.execution_options.union({option: page_size})
 
     def create_default_cursor(self) -> Any:
         return self._with_consistency(self._dbapi_connection.cursor())
@@ -129,6 +164,7 @@ class RaftsqlDialect(SQLiteDialect):
     driver = "raftsql"
     supports_statement_cache = True
     returns_native_bytes = True
+    insertmanyvalues_max_parameters = MAX_INSERT_PARAMETERS
     alters_check_constraints = True  # See `alembic_impl`.
     colspecs = SQLiteDialect_pysqlite.colspecs  # These types respect `native_datetime`.
     statement_compiler = RaftsqlCompiler
