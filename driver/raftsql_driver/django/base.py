@@ -16,12 +16,15 @@ from functools import cached_property
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from django import VERSION
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.backends.sqlite3.operations import DatabaseOperations as SQLiteOperations
 from django.db.backends.utils import debug_transaction
+from django.db.models.fields.tuple_lookups import TupleIn
+from django.db.models.lookups import In
 from django.db.models.sql import compiler
 from django.db.utils import DatabaseErrorWrapper
 from django.utils.asyncio import async_unsafe
@@ -29,15 +32,19 @@ from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
 import raftsql_driver as Database
 from raftsql_common.frames import Begin, Consistency
+from raftsql_common.tokens import literal
 from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
 from raftsql_driver.django.barrier import current_block
 from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
+from raftsql_driver.django.long_lists import pack_long_lists
 from raftsql_driver.django.schema.editor import DatabaseSchemaEditor
 from raftsql_driver.django.schema.introspection import DatabaseIntrospection
 from raftsql_driver.django.transactions import ManagedTransactions
 from raftsql_driver.django.validation import DatabaseValidation
 from raftsql_driver.errors import OutcomeUnknown, TooStale
+from raftsql_driver.sql import conversion
+from raftsql_driver.sql.batches import MAX_INSERT_PARAMETERS, rows_per_insert
 from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.transactions.remote import SERIALIZABLE
 
@@ -53,6 +60,13 @@ Database.register_converter("bool", b"1".__eq__)
 _BACKEND_OPTIONS: Final = ("transaction_mode", "init_command")
 """The keys of `OPTIONS` that the backend handles itself. All other keys are passed to the
 driver."""
+
+_BATCH_ROWS: Final = 500
+"""The number of objects per statement at which a round trip is negligible."""
+
+_MAX_UPDATE_VALUES: Final = 999
+"""Maximum number of values in a statement of `bulk_update()`. SQLite takes quadratic time for its
+CASE expressions, which soon costs more than another round trip."""
 
 
 class Connection(Database.Connection):
@@ -145,6 +159,8 @@ class Cursor(Database.Cursor):
     convert_query = sqlite.SQLiteCursorWrapper.convert_query
 
     def execute(self, query: str, params: Any = None) -> Cursor:  # type: ignore[override]
+        if isinstance(params, (list, tuple)):
+            query, params = pack_long_lists(query, params)
         if params is not None:
             names = list(params) if isinstance(params, Mapping) else None
             query = self.convert_query(query, param_names=names)
@@ -159,11 +175,22 @@ class Cursor(Database.Cursor):
 
 
 class SQLCompiler(compiler.SQLCompiler):
-    """Compiles `select_for_update()` outside a transaction to a plain read, as on SQLite."""
+    """The compiler for queries."""
 
     query: Any
 
+    def compile(self, node: Any) -> Any:
+        """Compile the keys with which `prefetch_related()` follows a foreign key to an IN list.
+
+        Django treats them as tuples. Version 5.2 joins those with OR, which fails at 1,000 keys.
+        """
+        if isinstance(node, TupleIn) and len(node.lhs) == 1 and node.rhs_is_direct_value():
+            (column,) = node.lhs
+            node = In(column, [key for (key,) in node.rhs])
+        return super().compile(node)
+
     def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+        """Compile `select_for_update()` outside a transaction to a plain read, as on SQLite."""
         if self.query.select_for_update and self.connection.get_autocommit():
             self.query = self.query.clone()
             self.query.select_for_update = False
@@ -175,6 +202,24 @@ class DatabaseOperations(SQLiteOperations):
 
     def compiler(self, compiler_name: str) -> Any:
         return SQLCompiler if compiler_name == "SQLCompiler" else super().compiler(compiler_name)
+
+    def bulk_batch_size(self, fields: Any, objs: Any) -> int:
+        """Return the number of objects per statement for bulk operations and cascading deletes.
+
+        Django 5.2 allows SQLite only 999 parameters, which is 24 rows of 40 columns.
+        """
+        inherited: int = super().bulk_batch_size(fields, objs)
+        if len(fields) > 2 and fields[0] is fields[1]:  # Only bulk_update() lists the key twice.
+            return max(1, min(inherited, _MAX_UPDATE_VALUES // len(fields)))
+        if VERSION >= (6,) or inherited >= min(len(objs), _BATCH_ROWS):
+            return inherited
+        fitting = rows_per_insert(vars(obj).values() for obj in objs)
+        return max(inherited, min(fitting, _BATCH_ROWS, MAX_INSERT_PARAMETERS // len(fields)))
+
+    def _quote_params_for_last_executed_query(self, params: Any) -> tuple[str, ...]:
+        """Quote parameters for the debug log, for which the SQLite backend runs another query."""
+        values = conversion.parameters("", params) or ()
+        return tuple(literal(int(value) if type(value) is bool else value) for value in values)
 
     def force_group_by(self) -> list[str]:
         return []
