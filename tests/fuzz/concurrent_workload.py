@@ -171,6 +171,7 @@ class Workload:
             lambda _: plain(f"UPDATE OR FAIL {table()} SET k = k + 1 WHERE k < 5"),
             lambda _: plain(f"DELETE FROM {table()} WHERE rowid % 4 = ? RETURNING rowid", key(3)),
             lambda _: plain("DELETE FROM later"),
+            lambda _: self._with_lists(),
             lambda _: plain(f"SELECT count(*) FROM {rng.choice(TABLES)}"),
             lambda _: plain(f"SELECT * FROM {rng.choice(TABLES)} ORDER BY 1 DESC, 2 LIMIT 2"),
             lambda _: plain("SELECT count(*) FROM pairs NATURAL JOIN copies"),
@@ -198,6 +199,23 @@ class Workload:
     @staticmethod
     def _plain(sql: str, *parameters: Any) -> Query:
         return Query(sql, [list(parameters)])
+
+    def _with_lists(self) -> Query:
+        """Return a statement with lists of a random length, as an ORM generates them."""
+        length = self._rng.choice([1, 2, 3, 40])
+        keys = ", ".join("?" * length)
+        branches = "WHEN (k = ?) THEN ? " * length
+        array = f"SELECT +value FROM json_each('{[self._key() for _ in range(length)]}')"
+        sql = self._rng.choice(
+            [
+                f"SELECT k, v FROM pairs WHERE k IN ({keys})",
+                f"SELECT k, v FROM pairs WHERE k IN ({array})",
+                f"DELETE FROM pairs WHERE k IN ({array})",
+                f"UPDATE items SET v = CASE {branches}ELSE v END WHERE k IN ({keys})",
+                f"REPLACE INTO pairs VALUES {', '.join(['(?, abs(?))'] * length)}",
+            ]
+        )
+        return self._plain(sql, *(self._key() for _ in range(sql.count("?"))))
 
     def _volatile(self, expression: str) -> Query:
         sql, row = "UPDATE hot SET v = {} WHERE id = :id RETURNING v", {"id": self._key(3)}

@@ -8,6 +8,7 @@ words are special:
   view. `{again}` repeats the last of these.
 - `{shadow}` is a shadow table of a virtual table.
 - `{n}` is a small number, and `{document}` is a long text.
+- `{keys}`, `{rows}` and `{branches}` are lists that repeat one item, as an ORM's do.
 
 All randomness comes from one generator, so a seed reproduces the same statements.
 """
@@ -26,7 +27,7 @@ import apsw
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.sql.access import fold_name
 from raftsql_common.tokens import quoted
-from tests.fuzz.rules import REMEMBERED, RULES, UNBIASED
+from tests.fuzz.rules import LISTS, REMEMBERED, RULES, UNBIASED
 
 MAX_DEPTH: Final = 6
 """The nesting depth at which every rule expands to its first alternative, which ends the
@@ -123,6 +124,8 @@ class Grammar:
             case "document":
                 words = (f"w{rng.randrange(10**6)} x" for _ in range(rng.choice([5, 500])))
                 return f"'{' '.join(words)}'"
+        if rule in LISTS:
+            return self._list(*LISTS[rule], depth)
         earlier = self._earlier.get(rule)
         if earlier and rng.random() < 0.6:
             return rng.choice(earlier[-4:])
@@ -131,6 +134,13 @@ class Grammar:
         if earlier is not None:
             earlier.append(text)
         return text
+
+    def _list(self, separator: str, usual: str, unusual: str, depth: int) -> str:
+        """Return a list of identical items, sometimes with another item among them."""
+        items = [self.expand(usual, depth)] * self.rng.choice([1, 2, 3, 5, 40])
+        if self.rng.random() < 0.3:
+            items.insert(self.rng.randint(0, len(items)), self.expand(unusual, depth))
+        return separator.join(items)
 
     def _choose_table(self, kind: str) -> str:
         """Return a table of the given kind. Consecutive statements often use the same table."""

@@ -28,15 +28,15 @@ from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import CommandKind, Failed, Settings, of_user
+from raftsql.sql.commands import CommandKind, Failed, Settings, Statement, of_user
 from raftsql_common.frames import decode_rows
 from raftsql_common.tokens import quoted
 from tests.fuzz.comparison import admit
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.rules import SAVEPOINT_NAMES, savepoint_statement
 from tests.fuzz.steps import MAX_CHECKS, Execute
+from tests.fuzz.workload import count_parameters
 from tests.support.engine import CLOCK_MS, Harness, execute, request, rows
 from tests.support.readers import Readers
 
@@ -54,6 +54,9 @@ QUERIES: Final = (
     "SELECT {letter} FROM {other} NATURAL FULL JOIN (SELECT {value} AS {letter})",
     "SELECT x.* FROM {other} AS x LEFT JOIN {other} AS y USING ({letter})",
     "SELECT {value} IN {other}",
+    "SELECT * FROM {table} WHERE {column} IN ({keys})",
+    "SELECT CASE {branches} END FROM {other}",
+    "SELECT * FROM (VALUES {rows})",
     "SELECT 1 WHERE EXISTS (SELECT 1 FROM {other}, {other})",
     "WITH z AS (SELECT * FROM {other}) SELECT * FROM z ORDER BY 1",
     "SELECT * FROM {other} LIMIT (SELECT count(*) FROM {other})",
@@ -72,7 +75,10 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
 
     def write(sql: str, settings: Settings, benches: list[Harness]) -> list[Any]:
         note(sql)
-        return [harness.sql(sql, settings=settings, checks=MAX_CHECKS) for harness in benches]
+        return [
+            harness.sql(sql, _values(sql), settings=settings, checks=MAX_CHECKS)
+            for harness in benches
+        ]
 
     def change_access(change: object, by: Settings = ROOT) -> None:
         for harness in databases:
@@ -106,7 +112,9 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     allowed = 0
     for _ in range(ATTEMPTS):
         if rng.random() < 0.3:
-            sql = grammar.generate(rng.choice(["insert", "update", "delete", "search"]))
+            sql = grammar.generate(
+                rng.choice(["insert", "update", "delete", "search", "list_write"])
+            )
             if not _is_admitted_write(sql):
                 continue
             runs = [write(sql, ANN, databases) for _ in range(rng.choice([1, 3]))]
@@ -125,8 +133,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             )
         else:
             sql = grammar.expand(rng.choice(QUERIES))
-            info = statement_info(sql)
-            if info.kind is not StatementKind.READ or _LOCAL.search(sql):
+            if _admitted_kind(sql) is not StatementKind.READ or _LOCAL.search(sql):
                 continue
             note(sql)
             results = [_query_result(reader, sql) for reader in readers]
@@ -147,7 +154,7 @@ def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     transaction = harness.machine.begin_transaction(ANN)
     reached = run(transaction, f"RELEASE {SAVEPOINT_NAMES[0]}")
     assert isinstance(reached, Failed), "a savepoint has outlived its COMMIT"
-    results = [run(transaction, sql) for sql in texts]
+    results = [run(transaction, Statement(sql, _values(sql))) for sql in texts]
     command = transaction.commit(request(settings=ANN), clock_ms=CLOCK_MS)
     if isinstance(command, Executed):
         entries.append(harness.log.plain(EntryKind.COMMAND, command.payload))
@@ -162,10 +169,18 @@ def _role_for(table: str) -> Role:
     return Role.WRITE if len(table) % 2 else Role.READ
 
 
-def _is_admitted_write(sql: str) -> bool:
+def _values(sql: str) -> list[Any]:
+    return list(range(count_parameters(sql)))
+
+
+def _admitted_kind(sql: str) -> StatementKind:
     admitted = admit(Execute(sql))
+    return admitted.kind if isinstance(admitted, AdmittedRequest) else StatementKind.REJECTED
+
+
+def _is_admitted_write(sql: str) -> bool:
     kinds = StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE
-    return isinstance(admitted, AdmittedRequest) and admitted.kind in kinds
+    return _admitted_kind(sql) in kinds
 
 
 def _split_tables(path: Path, rng: Random) -> tuple[list[str], list[str]]:
@@ -183,7 +198,7 @@ def _checksums(harness: Harness, tables: list[str]) -> list[Any]:
 
 def _query_result(reader: Readers, sql: str) -> str:
     try:
-        result = reader.read(sql, counters=ConnectionCounters(user=2))
+        result = reader.read(sql, _values(sql), counters=ConnectionCounters(user=2))
     except apsw.Error as error:
         return str(error)
     return repr(decode_rows(result.rows)) if isinstance(result, Page) else repr(result)

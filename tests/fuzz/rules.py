@@ -22,6 +22,13 @@ REMEMBERED: Final = ("condition", "computed", "savepoint_name")
 UNBIASED: Final = ("name", "letter", "row")
 """The rules whose weights never change, because their rare alternatives make statements fail."""
 
+LISTS: Final = {
+    "keys": (", ", "?", "{odd_item}"),
+    "rows": (", ", "(?, {item})", "(?, {odd_item})"),
+    "branches": (" ", "WHEN ({column} = ?) THEN ?", "WHEN ({column} = ?) THEN {odd_item}"),
+}
+"""The separator, the repeated item and the occasional other item of each kind of list."""
+
 _WRITES: Final = {
     "statement": """
         10* {insert} | 4* {update} | 2* {delete} | 4* {define} | 2* {alter} | {drop}
@@ -65,7 +72,15 @@ _WRITES: Final = {
         UPDATE {or} {table} SET {column} = ? WHERE {column} {compares} ?
         UPDATE {table} SET b = {expression} WHERE rowid = ?
         DELETE FROM {table} WHERE {column} = ?
+        3* {list_write}
     """,
+    "list_write": """
+        INSERT {or} INTO {table}(b, c) VALUES {rows} {returning}
+        UPDATE {or} {table} SET b = CASE {branches} ELSE NULL END WHERE a IN ({keys})
+        DELETE FROM {table} WHERE {column} IN ({keys}) {returning}
+    """,
+    "item": "4* ? | {function}(?) | {clock} | {odd_item}",
+    "odd_item": "NULL | 2* {constant} | (SELECT b FROM {other}) | fts5_source_id()",
     "returning": "8* {nothing} | RETURNING * | RETURNING rowid, {expression}",
     "or": "6* {nothing} | OR REPLACE | OR IGNORE | OR FAIL | OR ROLLBACK | OR ABORT",
     "search": """

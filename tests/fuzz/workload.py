@@ -37,6 +37,10 @@ SPACES: Final = (" /* comment */ ", "/**/", "\n", " -- ;\n")
 _PARAMETER: Final = re.compile(r"(?<=[ (])\?(?=[ ,)]|$)")
 
 
+def count_parameters(sql: str) -> int:
+    return len(_PARAMETER.findall(sql))
+
+
 class Workload:
     """A random client, and random events in the cluster.
 
@@ -113,7 +117,7 @@ class Workload:
         else:
             sql = self._with_noise(self.grammar.generate("insert" if rule == "repeat" else rule))
             self._recent.append(sql)
-        count = len(_PARAMETER.findall(sql))
+        count = count_parameters(sql)
         if not count:
             return Execute(sql)
         if rng.random() < 0.3:
