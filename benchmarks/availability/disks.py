@@ -3,8 +3,9 @@
     ext4 -> a loop device -> a FUSE file that delays each request -> an image in memory
 
 The limit is below the page cache and the block queue, so it also covers the kernel's writeback and
-the file system's journal. The device has no write cache and no base latency, and can lose power.
-Creating one needs root, and a private mount namespace (see `hosts.isolate`).
+the file system's journal. The device has no base latency, and can lose power. Only the power cut
+tests give it a write cache. Creating one needs root, and a private mount namespace (see
+`hosts.isolate`).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import errno
 import fcntl
 import multiprocessing
 import os
+import random
 import struct
 import tempfile
 import time
@@ -31,6 +33,7 @@ CREDIT_SECONDS = 0.02
 
 _LOOP_CTL_ADD, _LOOP_CTL_REMOVE = 0x4C80, 0x4C81
 _PUNCH_HOLE = 3
+_BLOCK_BYTES = 4096
 
 libc = ctypes.CDLL(None, use_errno=True)
 libc.fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
@@ -64,8 +67,9 @@ class _State(ctypes.Structure):
 class Disk:
     """An empty file system at `path`, without limits until `limit` is called."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, has_write_cache: bool = False) -> None:
         self.path = path
+        self._server_class = _CachingServer if has_write_cache else _Server
         self._state = multiprocessing.RawValue(_State, 0, True, 0)
         path.mkdir()
         with ExitStack() as undo:
@@ -73,7 +77,7 @@ class Disk:
             eager = "lazy_itable_init=0,lazy_journal_init=0"
             output_of("mkfs.ext4", "-q", "-E", eager, "-N", "4096", self._device)
             self._set("queue/scheduler", "none")
-            self._set("queue/write_cache", "write through")
+            self._set("queue/write_cache", "write back" if has_write_cache else "write through")
             self._set("queue/rotational", 0)
             self._set("queue/nr_requests", 128)
             self.set_queue(ORDINARY)
@@ -88,7 +92,7 @@ class Disk:
             options = f"fd={fuse.fileno()},rootmode=100000,user_id=0,group_id=0"
             if libc.mount(b"disk", path.encode(), b"fuse", 0, options.encode()):
                 raise OSError(ctypes.get_errno(), "cannot mount a FUSE file")
-            server = _Server(fuse.fileno(), self._state)
+            server = self._server_class(fuse.fileno(), self._state)
             process = multiprocessing.get_context("fork").Process(target=server.run, daemon=True)
             process.start()
         undo.callback(process.join)
@@ -235,3 +239,28 @@ class _Server:
             self._free_at = max(self._free_at, now - CREDIT_SECONDS) + seconds
             if self._free_at - now > 0.001:  # A shorter sleep would take too long.
                 time.sleep(self._free_at - now)
+
+
+class _CachingServer(_Server):
+    """Adds a write cache: a power cut loses a random half of the blocks since the last flush.
+
+    Without a cache, the writeback of a file is as good as a sync, which hides a missing sync.
+    """
+
+    def __init__(self, fuse: int, state: _State) -> None:
+        super().__init__(fuse, state)
+        self._flushed: dict[int, bytes] = {}
+        """What each cached block contained at the last flush, by offset."""
+
+    def _handle(self, opcode: int, request: memoryview) -> bytes | None:
+        if not self._state.has_power:  # At the latest, the unmount sends a request.
+            for block in random.sample(list(self._flushed), len(self._flushed) // 2):
+                os.pwrite(self._image, self._flushed[block], block)
+            self._flushed.clear()
+        elif opcode == _Opcode.FSYNC:
+            self._flushed.clear()
+        elif opcode == _Opcode.WRITE:
+            offset, size = struct.unpack_from("QI", request, _OFFSET_AT)
+            for block in range(offset - offset % _BLOCK_BYTES, offset + size, _BLOCK_BYTES):
+                self._flushed.setdefault(block, os.pread(self._image, _BLOCK_BYTES, block))
+        return super()._handle(opcode, request)

@@ -35,6 +35,8 @@ def isolate() -> None:
 class Hosts(raftsql.Cluster):
     """A cluster whose nodes have their own disks. Call `isolate` first."""
 
+    has_write_caches = False
+
     def __init__(self, directory: Path, speed: float = 1.0) -> None:
         """`speed` is a factor for the rates of the disks."""
         self._config = directory / "raftsql.toml"
@@ -45,7 +47,7 @@ class Hosts(raftsql.Cluster):
 
     def start_node(self, node: int, command: list[str] | None = None) -> None:
         if node not in self.disks:
-            self.disks[node] = Disk(self.data(node))
+            self.disks[node] = Disk(self.data(node), has_write_cache=self.has_write_caches)
             self.disks[node].limit(self._speed)
         as_group = ["setpriv", f"--regid={FIRST_GROUP + node}", "--clear-groups"]
         super().start_node(node, [*as_group, *(command or self.command(node))])

@@ -1,7 +1,7 @@
 """Cuts the power of all nodes at different stages of large checkpoints and of a restore.
 
 Unlike the power loss in `disks`, this one happens below a real file system, so it also covers the
-kernel's writeback and changes to directories. It needs root.
+kernel's writeback, changes to directories and the disk's write cache. It needs root.
 """
 
 from __future__ import annotations
@@ -27,16 +27,21 @@ ROWS, DATABASE_BYTES = 20_000, 20_000_000
 DISK_SPEED = 1 / 8
 """The factor that makes each stage long enough to be hit."""
 
-CHECKPOINT_STAGES = 0.2, 0.6, 0.95, 1.1, 1.4, 1.7, 2.0
+CHECKPOINT_STAGES = 0.2, 0.4, 0.6, 0.8, 0.95, 1.1, 1.25, 1.4, 1.55, 1.7, 1.85, 2.0
 """How much the leader's disk has written, in database sizes. The WAL comes first."""
 
 WITHOUT_SYNCS = """
-from raftsql_common import platform, sqlite_config
-platform.sync = platform.sync_data = lambda descriptor: None
-sqlite_config.PRAGMAS["synchronous"] = "OFF"
+from raftsql.replica.checkpoints.compactor import Compactor
+from unittest.mock import Mock
+create = Compactor.__init__
+def create_without_syncs(self, path, disk, **options):
+    create(self, path, Mock(), **options)
+    self._connection.pragma("synchronous", "OFF")
+Compactor.__init__ = create_without_syncs
 import runpy
 runpy.run_module("raftsql", run_name="__main__")
 """
+"""The control: a node that omits only the syncs of its checkpoints."""
 
 
 class DataLost(Exception):
@@ -44,6 +49,7 @@ class DataLost(Exception):
 
 
 class Cluster(hosts.Hosts):
+    has_write_caches = True
     has_syncs = True
 
     def command(self, node: int) -> list[str]:

@@ -31,10 +31,10 @@ def cut_power(*arguments: str) -> tuple[int, str]:
 
 def test_power_cuts_in_checkpoints_and_restores_lose_no_acknowledged_write() -> None:
     status, output = cut_power()
-    assert (status, output.count("intact")) == (0, 10), output
+    assert (status, output.count("intact")) == (0, 15), output
 
 
-def test_power_cuts_lose_data_without_syncs() -> None:
+def test_power_cuts_lose_data_if_checkpoints_omit_their_syncs() -> None:
     status, output = cut_power("--without-syncs")
     assert status == 1
     assert "Data was lost" in output
