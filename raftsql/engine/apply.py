@@ -117,7 +117,7 @@ class StateMachine(Writer):
     def owner(self, session: int) -> int | None:
         """Return the ID of a session's user (0 for no user), or None for an unknown session."""
         client = self.sessions.clients.get(session)
-        return None if client is None else client.owner
+        return None if client is None else client.usage.owner
 
     @property
     def received(self) -> Position:

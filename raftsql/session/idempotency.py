@@ -3,23 +3,27 @@
 Each key identifies a client session whose only write is the request carrying that key. Any node can
 find the session by the hash of the key. The state machine applies the write once and stores its
 result, so a retry receives the original result. Sessions are private to their user, and so are
-keys. The user's share of the cluster's sessions limits the number of keys.
+keys. Their number is limited separately from the sessions of drivers.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from typing import Final
 
 import grpc
 
 from raftsql.auth.authenticator import CallRejected
+from raftsql.engine.writes.sessions import KEY_PREFIX
 from raftsql.session.loopback import LoopbackCluster
 from raftsql_driver.failover.retries import ClusterState
-from raftsql_driver.failover.session import Routes, WriteSession
+from raftsql_driver.failover.session import WriteSession
 
 MAX_KEY_BYTES: Final = 255
+
+KEEP_MS: Final = 360_000
+"""The idle timeout of a key's session. A key must last five minutes, and the clock that expires
+sessions lags by up to a minute."""
 
 
 def bind_key(cluster: LoopbackCluster, key: bytes) -> None:
@@ -33,18 +37,15 @@ def bind_key(cluster: LoopbackCluster, key: bytes) -> None:
             f"invalid idempotency key length: {len(key)} bytes (expected 1 to {MAX_KEY_BYTES})",
             grpc.StatusCode.INVALID_ARGUMENT,
         )
-    nonce = hashlib.sha256(b"Idempotency-Key:" + key).digest()
-    cluster.state = _KeyedState(cluster.state.routes, cluster.state.clock, nonce)
+    nonce = KEY_PREFIX + hashlib.blake2b(key, digest_size=20).digest()
+    session = WriteSession(nonce, keep_ms=KEEP_MS)
+    cluster.state = _KeyedState(cluster.state.routes, cluster.state.clock, session)
 
 
 class _KeyedState(ClusterState):
     """The state of a client whose only session is identified by an idempotency key."""
 
-    __slots__ = ("_nonce",)
-
-    def __init__(self, routes: Routes, clock: Callable[[], float], nonce: bytes) -> None:
-        super().__init__(routes, clock)
-        self._nonce = self.session.nonce = nonce
+    __slots__ = ()
 
     def renew(self, session: WriteSession) -> None:
         """Replace a session that the cluster closed before the write was applied.
@@ -52,5 +53,4 @@ class _KeyedState(ClusterState):
         The new session uses the same idempotency key.
         """
         if self.session is session:
-            self.session = WriteSession()
-            self.session.nonce = self._nonce
+            self.session = WriteSession(session.nonce, keep_ms=session.keep_ms)

@@ -83,6 +83,7 @@ CONSTANTS = {
         "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"
     ),
     "Sessions per database": "raftsql.engine.writes.sessions.MAX_SESSIONS",
+    "Idempotency keys per database": "raftsql.engine.writes.sessions.MAX_SESSIONS",
     "Lifetime of an idle session": (
         "raftsql_driver.failover.session.KEEP_MS raftsql.engine.writes.sessions.MAX_KEEP_MS"
     ),

@@ -52,7 +52,7 @@ from raftsql_driver.errors import (
     suspected_of_crash,
 )
 from raftsql_driver.failover.rotation import MAX_WAIT_MS, Rotation, Visit
-from raftsql_driver.failover.session import KEEP_MS, Routes, WriteSession
+from raftsql_driver.failover.session import Routes, WriteSession
 from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
 
 progress_log: Final = logging.getLogger("raftsql.progress")
@@ -393,7 +393,7 @@ def open_session(state: ClusterState, session: WriteSession, deadline: float) ->
     while not session.number:
         now = state.clock()
         timeout_ms = budget_ms(deadline - now)
-        keep_ms = min(MAX_KEEP_MS, max(KEEP_MS, 2 * timeout_ms))
+        keep_ms = min(MAX_KEEP_MS, max(session.keep_ms, 2 * timeout_ms))
         frame = OpenWriteSession(next_id(), session.nonce, keep_ms, timeout_ms)
         request = Request(state.routes.write_node(now), frame, deadline)
         outcome = yield request

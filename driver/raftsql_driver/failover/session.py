@@ -38,6 +38,8 @@ class WriteSession:
     """The time of the last response in this session. The cluster expires idle sessions."""
     acknowledged: int = 0
     """The sequence number up to which all writes have finished and will not be resent."""
+    keep_ms: int = KEEP_MS
+    """The shortest idle timeout to request for the session."""
     _last: int = 0
     _finished: set[int] = field(default_factory=set)
     _lock: Any = field(default_factory=threading.RLock)

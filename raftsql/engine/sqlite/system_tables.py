@@ -177,6 +177,8 @@ INSERT_BATCH: Final = "INSERT INTO sqlite_raftsql_position VALUES (?, ?, ?, ?)"
 
 DELETE_BATCH: Final = "DELETE FROM sqlite_raftsql_position WHERE log_index = ?"
 
+DELETE_BATCHES: Final = "DELETE FROM sqlite_raftsql_position"
+
 
 RESULTS: Final = "SELECT log_index, answers FROM sqlite_raftsql_position ORDER BY log_index"
 """A query for the last index and the packed results of each stored batch."""

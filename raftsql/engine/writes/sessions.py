@@ -9,14 +9,17 @@ The results of one batch are stored in a single row, so a batch costs one insert
 session's `acknowledged` value and last activity are recovered from its newest record.
 
 All users share the limits on sessions and on result memory. A user's quota equals the amount that
-remains free, so a single user can use at most half of each limit.
+remains free, so a single user can use at most half of each limit. The sessions of drivers and
+those of idempotency keys are counted in separate pools, so neither kind can crowd out the other.
+
+Most sessions write once and then wait to expire: those of keys, and those of processes that end
+without closing theirs. A session therefore takes less than a kilobyte of memory.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, Final
 
 import apsw
@@ -26,16 +29,15 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import share_left
 from raftsql.sql.commands import ErrorCode, Failed, OpenWriteSession, WriteSessionOpened, encode
 
-MAX_SESSIONS: Final = 10_000
-"""Maximum number of open sessions. The limit also bounds storage, because each session can prevent
-the deletion of a row of stored results."""
+MAX_SESSIONS: Final = 125_000
+"""Maximum number of open sessions in a pool. One user's half allows 10,000 new keys per minute."""
 
 MAX_RETAINED_BYTES: Final = 64 << 20
-"""Maximum total size of the results stored for retries. Every node holds them in memory."""
+"""The size of a pool's stored results beyond which `DISCARDED_RESULT` is stored instead."""
 
-QUOTA_THRESHOLD_BYTES: Final = MAX_RETAINED_BYTES // 2
-"""The total size of stored results at which per-user quota checks start. Below this size, no user
-can have reached its quota."""
+MAX_POOL_BYTES: Final = 128 << 20
+"""The size of a pool's stored results beyond which writes are rejected. The distance from
+`MAX_RETAINED_BYTES` leaves room for one write of every session."""
 
 MAX_SESSION_BYTES: Final = 4 << 20
 """Maximum size of one session's stored results. Beyond this limit, a write is still applied exactly
@@ -65,12 +67,21 @@ obsolete when its client acknowledges it."""
 ALL_ACKNOWLEDGED: Final = 1 << 64
 """A value above every sequence number."""
 
-Record = tuple[int, int, int, int, int, bytes]
-"""A stored result: (log index, session, sequence, acknowledged, time in ms, packed result)."""
 
-_SESSION: Final = itemgetter(1)
+class Record(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
+    """The stored result of a write."""
 
-_SEQUENCE: Final = itemgetter(2)
+    index: int
+    session: int
+    sequence: int
+    acknowledged: int
+    age_ms: int
+    result: bytes
+
+
+_SESSION: Final = attrgetter("session")
+
+_SEQUENCE: Final = attrgetter("sequence")
 
 UNKNOWN: Final = encode(
     Failed(ErrorCode.SESSION_UNKNOWN, 0, "unknown or expired session; the write was not applied")
@@ -103,17 +114,12 @@ TOO_MANY_UNACKNOWLEDGED: Final = encode(
 _PERMISSION_DENIED: Final = encode(Failed(ErrorCode.PERMISSION_DENIED, 0, ""))[:3]
 """The prefix of every packed PERMISSION_DENIED result."""
 
-TOO_MANY_SESSIONS: Final = encode(
-    Failed(
-        ErrorCode.TOO_MANY_SESSIONS,
-        0,
-        "too many sessions for this user; use fewer client processes or idempotency keys",
-    )
-)
-
 _decode_records = msgspec.msgpack.Decoder(list[Record]).decode
 
 _USER_PREFIX: Final = b"\x00user"
+
+KEY_PREFIX: Final = b"\x00key"
+"""The start of the nonce of an idempotency key, before `user_nonce` is applied."""
 
 
 def user_nonce(nonce: bytes, user: int) -> bytes:
@@ -127,17 +133,49 @@ def owner_of(nonce: bytes) -> int:
     return int.from_bytes(nonce[start : start + 2]) if nonce.startswith(_USER_PREFIX) else 0
 
 
-class Usage(msgspec.Struct, eq=False):
-    """One user's resource usage: open sessions, and memory for stored results."""
+class Pool(msgspec.Struct, eq=False):
+    """What all users' sessions of one kind use."""
 
+    name: str
+    hint: str
+    """The advice for a user who can't open another session."""
     sessions: int = 0
     kept_bytes: int = 0
-    unused: set[int] = set()
-    """The user's sessions that have never written. A session that has written always has at least
-    one stored result, because a write cannot acknowledge itself."""
+    """The memory used by the unacknowledged results, in bytes."""
 
 
-class WriteSession(msgspec.Struct, eq=False):
+class Usage(msgspec.Struct, eq=False):
+    """One user's part of a pool."""
+
+    pool: Pool
+    owner: int
+    """The user's ID, or 0 if the cluster had no users."""
+    sessions: int = 0
+    kept_bytes: int = 0
+
+    def fits(self, extra_bytes: int, limit: int) -> bool:
+        """Return whether the user stays within its share of `limit` after using `extra_bytes`."""
+        own, total = self.kept_bytes + extra_bytes, self.pool.kept_bytes + extra_bytes
+        return share_left(own, total, limit) >= 0
+
+
+class Row(msgspec.Struct, eq=False, gc=False):
+    """The database row with the results of one batch."""
+
+    key: int
+    size: int
+    pins: int = 0
+    """The number of sessions that still need the row."""
+
+
+class Pin(msgspec.Struct, gc=False):
+    """A session's need for a row, which ends when the session acknowledges `sequence`."""
+
+    sequence: int
+    row: Row
+
+
+class WriteSession(msgspec.Struct, eq=False, gc=False):
     """The state of one write session."""
 
     number: int
@@ -145,8 +183,6 @@ class WriteSession(msgspec.Struct, eq=False):
     keep_ms: int
     active_ms: int
     usage: Usage
-    owner: int
-    """The ID of the session's user, or 0 if the cluster had no users."""
     acknowledged: int = 0
     dropped_upto: int = 0
     """The sequence number up to which results have been discarded. Updated on each save."""
@@ -155,9 +191,8 @@ class WriteSession(msgspec.Struct, eq=False):
     save."""
     kept_bytes: int = 0
     """The memory used by the unacknowledged results, in bytes."""
-    pins: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
-    """The database rows that hold this session's stored results and so cannot be deleted yet. Each
-    item is (highest sequence number, row key)."""
+    pins: tuple[Pin, ...] = ()
+    """The rows that hold the results, oldest first. A deque would double a session's size."""
 
 
 class WriteSessions:
@@ -168,21 +203,18 @@ class WriteSessions:
         self._cursor = connection.cursor()
         self.clients: dict[int, WriteSession] = {}
         self._by_nonce: dict[bytes, WriteSession] = {}
-        self._usage_by_user: dict[int, Usage] = {}
-        """The resource usage of each user, keyed by user ID."""
-        self.kept_bytes = 0
-        """The memory used by all unacknowledged results, in bytes."""
+        self.drivers = Pool("sessions", "reuse client processes, or let them exit normally")
+        self.keys = Pool("idempotency keys", "retry in a minute, when older keys have expired")
+        self._usages: dict[tuple[Pool, int], Usage] = {}
         self.unsaved: list[Record] = []
         """The records added since the last `save`."""
         self.unsaved_bytes = 0
         """The total size of the results in `unsaved`."""
-        self._pinned_by: dict[int, int] = {}
-        """The number of sessions that still need each row, keyed by the row's key."""
-        self._sizes: dict[int, int] = {}
         self._stored_bytes = 0
         self._max_stored_bytes = MIN_GARBAGE_BYTES
         self._unused_rows: list[int] = []
-        self._newest = -1
+        self._newest = Row(key=-1, size=0)
+        """The last row, which also holds the log position, and is kept even without pins."""
         self.age_ms = 0
         """The clock for session expiry, in milliseconds. Leaders advance this clock through log
         entries, by the time that has elapsed on their monotonic clocks. A jump of the wall clock
@@ -205,37 +237,38 @@ class WriteSessions:
             records = _decode_records(packed) if packed else []
             for record in records:
                 self._remember(record)
-            self._pin(key, records, sum(len(record[5]) for record in records))
-            self._newest = key
+            self._pin(key, records, sum(len(record.result) for record in records))
         for client in self.clients.values():
             self._drop_acknowledged(client)
             self._recount(client)
-            if client.results:
-                client.usage.unused.discard(client.number)
+
+    def _usage_of(self, nonce: bytes) -> Usage:
+        owner = owner_of(nonce)
+        pool = self.keys if nonce.startswith(user_nonce(KEY_PREFIX, owner)) else self.drivers
+        return self._usages.setdefault((pool, owner), Usage(pool, owner))
 
     def _add(self, number: int, nonce: bytes, keep_ms: int, active_ms: int) -> WriteSession:
-        owner = owner_of(nonce)
-        usage = self._usage_by_user.setdefault(owner, Usage())
+        usage = self._usage_of(nonce)
         usage.sessions += 1
-        usage.unused.add(number)
-        client = WriteSession(number, nonce, keep_ms, active_ms, usage, owner)
+        usage.pool.sessions += 1
+        client = WriteSession(number, nonce, keep_ms, active_ms, usage)
         self.clients[number] = self._by_nonce[nonce] = client
         return client
 
     def _count(self, client: WriteSession, extra: int) -> None:
         client.kept_bytes += extra
         client.usage.kept_bytes += extra
-        self.kept_bytes += extra
+        client.usage.pool.kept_bytes += extra
 
     def _recount(self, client: WriteSession) -> None:
         self._count(client, _memory_of(client.results.values()) - client.kept_bytes)
 
     def _remember(self, record: Record) -> None:
-        client = self.clients.get(record[1])
+        client = self.clients.get(record.session)
         if client is not None:
-            client.results[record[2]] = record
-            client.acknowledged = max(client.acknowledged, record[3])
-            client.active_ms = max(client.active_ms, record[4])
+            client.results[record.sequence] = record
+            client.acknowledged = max(client.acknowledged, record.acknowledged)
+            client.active_ms = max(client.active_ms, record.age_ms)
 
     def lookup(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
         """Return the result of a write that must not be applied, or None for a new write.
@@ -250,7 +283,7 @@ class WriteSessions:
             return ALREADY_ACKNOWLEDGED
         record = client.results.get(sequence)
         if record is not None:
-            return record[5]
+            return record.result
         return (
             TOO_MANY_UNACKNOWLEDGED
             if self._exceeds_limits(client, max(client.acknowledged, acknowledged))
@@ -261,7 +294,7 @@ class WriteSessions:
         """Return the committed result of a write, or None. Any thread may call this."""
         client = self.clients.get(session)
         record = None if client is None else client.results.get(sequence)
-        return record[5] if record is not None and record[0] <= self._newest else None
+        return record.result if record is not None and record.index <= self._newest.key else None
 
     def has_nonce(self, nonce: bytes) -> bool:
         """Return whether an open session has this nonce. Any thread may call this."""
@@ -272,16 +305,10 @@ class WriteSessions:
             sum(sequence > acknowledged for sequence in client.results) >= MAX_UNACKNOWLEDGED
         ):
             return True
-        if self.kept_bytes < QUOTA_THRESHOLD_BYTES:
+        if client.usage.pool.kept_bytes < MAX_POOL_BYTES // 2:  # Nobody has used up a share.
             return False
-        return not self._fits_quota(
-            client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged)
-        )
-
-    def _fits_quota(self, client: WriteSession, extra: int) -> bool:
-        """Return whether the user stays within its quota after using `extra` more bytes."""
-        own, total = client.usage.kept_bytes + extra, self.kept_bytes + extra
-        return share_left(own, total, MAX_RETAINED_BYTES) >= 0
+        extra_bytes = RECORD_BYTES - _acknowledged_bytes(client, acknowledged)
+        return not client.usage.fits(extra_bytes, MAX_POOL_BYTES)
 
     def record(
         self, index: int, session: int, sequence: int, acknowledged: int, result: bytes
@@ -305,9 +332,7 @@ class WriteSessions:
         ):
             result = DISCARDED_RESULT
         self._count(client, RECORD_BYTES + len(result) - released)
-        if not client.results:
-            client.usage.unused.discard(session)
-        record = (index, session, sequence, acknowledged, self.age_ms, result)
+        record = Record(index, client.number, sequence, acknowledged, self.age_ms, result)
         client.results[sequence] = record
         self.unsaved.append(record)
         self.unsaved_bytes += len(result)
@@ -316,20 +341,17 @@ class WriteSessions:
         return (
             size <= MAX_STORED_RESULT_BYTES
             and client.kept_bytes + size - released <= MAX_SESSION_BYTES
-            and self._fits_quota(client, RECORD_BYTES + size - released)
+            and client.usage.fits(RECORD_BYTES + size - released, MAX_RETAINED_BYTES)
         )
 
     def undo(self) -> None:
         """Discard the records added since the last `save`, after a rollback."""
         for record in self.unsaved:
-            client = self.clients[record[1]]
-            del client.results[record[2]]
+            client = self.clients[record.session]
+            del client.results[record.sequence]
             client.acknowledged = client.dropped_upto
-        for session in {record[1] for record in self.unsaved}:
-            client = self.clients[session]
-            self._recount(client)
-            if not client.results:
-                client.usage.unused.add(session)
+        for session in {record.session for record in self.unsaved}:
+            self._recount(self.clients[session])
         self.unsaved.clear()
         self.unsaved_bytes = 0
 
@@ -337,9 +359,8 @@ class WriteSessions:
         """Store the new records and the log position in the open transaction."""
         unsaved = self.unsaved
         packed = encode(unsaved) if unsaved else b""
-        if self._newest not in self._pinned_by:
-            self._unused_rows.append(self._newest)
-        self._newest = index
+        if not self._newest.pins:
+            self._unused_rows.append(self._newest.key)
         for client in self._pin(index, unsaved, self.unsaved_bytes):
             self._drop_acknowledged(client)
         self.unsaved, self.unsaved_bytes = [], 0
@@ -353,25 +374,25 @@ class WriteSessions:
             self._rewrite(index, term, clock_ms)
 
     def _pin(self, key: int, records: list[Record], results_bytes: int) -> list[WriteSession]:
-        """Record which sessions have results in the row `key`, and return those sessions."""
+        """Make `key` the newest row, pin it for the sessions of `records`, and return those."""
+        row = self._newest = Row(key, len(records) * RECORD_BYTES + results_bytes)
         # The clock is monotonic, so a session's last record has its latest time.
         if len(set(map(_SESSION, records))) == 1:
-            active = {records[-1][1]: records[-1][4]}
-            highest = {records[-1][1]: max(map(_SEQUENCE, records))}
+            active = {records[-1].session: records[-1].age_ms}
+            highest = {records[-1].session: max(map(_SEQUENCE, records))}
         else:
-            active = {record[1]: record[4] for record in records}
-            highest = dict(sorted([record[1:3] for record in records]))
+            active = {record.session: record.age_ms for record in records}
+            highest = dict(sorted([(record.session, record.sequence) for record in records]))
         clients = []
         for session, sequence in highest.items():
             client = self.clients.get(session)
             if client is not None:
-                client.pins.append((sequence, key))
+                client.pins += (Pin(sequence, row),)
                 client.active_ms = max(client.active_ms, active[session])
                 clients.append(client)
         if clients:
-            self._pinned_by[key] = len(clients)
-            self._sizes[key] = size = len(records) * RECORD_BYTES + results_bytes
-            self._stored_bytes += size
+            row.pins = len(clients)
+            self._stored_bytes += row.size
         return clients
 
     def _drop_acknowledged(self, client: WriteSession) -> None:
@@ -390,35 +411,37 @@ class WriteSessions:
         self._release(client, acknowledged)
 
     def _release(self, client: WriteSession, acknowledged: int) -> None:
-        pins = client.pins
+        released = 0
         # Release rows in order, and stop at the first one that is needed. This avoids a search.
-        while pins and pins[0][0] <= acknowledged:
-            _, key = pins.popleft()
-            self._pinned_by[key] -= 1
-            if self._pinned_by[key] == 0:
-                del self._pinned_by[key]
-                self._stored_bytes -= self._sizes.pop(key)
-                if key != self._newest:
-                    self._unused_rows.append(key)
+        for pin in client.pins:
+            if pin.sequence > acknowledged:
+                break
+            released += 1
+            row = pin.row
+            row.pins -= 1
+            if not row.pins:
+                self._stored_bytes -= row.size
+                if row is not self._newest:
+                    self._unused_rows.append(row.key)
+        client.pins = client.pins[released:]
 
     def _rewrite(self, index: int, term: int, clock_ms: int) -> None:
         """Move all unacknowledged records into one row, so that the other rows can be deleted."""
-        kept = sorted(r for client in self.clients.values() for r in client.results.values())
-        results_bytes = sum(len(record[5]) for record in kept)
-        self._max_stored_bytes = 4 * (len(kept) * RECORD_BYTES + results_bytes) + MIN_GARBAGE_BYTES
+        kept_bytes = self.drivers.kept_bytes + self.keys.kept_bytes
+        self._max_stored_bytes = 4 * kept_bytes + MIN_GARBAGE_BYTES
         if self._stored_bytes <= self._max_stored_bytes:
             return
+        kept = [record for client in self.clients.values() for record in client.results.values()]
+        results_bytes = kept_bytes - len(kept) * RECORD_BYTES
         if results_bytes > MAX_UNSAVED_BYTES:
             # The results do not fit in one row, so leave them where they are.
             self._max_stored_bytes = 2 * self._stored_bytes
             return
-        for key in {*self._pinned_by, index}:
-            self._cursor.execute(system_tables.DELETE_BATCH, (key,))
-        self._pinned_by.clear()
-        self._sizes.clear()
+        kept.sort(key=attrgetter("index"))
+        self._cursor.execute(system_tables.DELETE_BATCHES)
         self._stored_bytes = 0
         for client in self.clients.values():
-            client.pins.clear()
+            client.pins = ()
         self._cursor.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, encode(kept)))
         self._pin(index, kept, results_bytes)
 
@@ -426,33 +449,17 @@ class WriteSessions:
         """Open a session, or return the existing session with the same nonce."""
         client = self._by_nonce.get(request.nonce)
         if client is None:
-            owner = owner_of(request.nonce)
-            if not self._may_open(owner):
-                self._evict(owner)
-            if not self._may_open(owner):
-                return TOO_MANY_SESSIONS
+            usage = self._usage_of(request.nonce)
+            if (
+                usage.sessions
+                and share_left(usage.sessions, usage.pool.sessions, MAX_SESSIONS) <= 0
+            ):
+                return _too_many_sessions(usage)
             client = self._add(index, request.nonce, request.keep_ms, self.age_ms)
         client.active_ms = self.age_ms
         row = (client.number, client.nonce, client.keep_ms, client.active_ms)
         self._connection.execute(system_tables.UPSERT_SESSION, row)
         return encode(WriteSessionOpened(client.number))
-
-    def _may_open(self, owner: int) -> bool:
-        """Return whether a user stays within its quota after opening another session."""
-        usage = self._usage_by_user.get(owner)
-        return usage is None or share_left(usage.sessions, len(self.clients), MAX_SESSIONS) > 0
-
-    def _evict(self, owner: int) -> None:
-        """Close the oldest unused session of the user `owner`, or else close all expired sessions.
-
-        An unused session has never written. Closing such a session is harmless, because the client
-        can open a new session.
-        """
-        usage = self._usage_by_user.get(owner)
-        if usage is not None and usage.unused:
-            self.close(min(usage.unused))
-        else:
-            self._close_expired()
 
     def close(self, number: int) -> None:
         client = self.clients.pop(number, None)
@@ -460,24 +467,19 @@ class WriteSessions:
             del self._by_nonce[client.nonce]
             self._count(client, -client.kept_bytes)
             client.usage.sessions -= 1
-            client.usage.unused.discard(number)
-            if not client.usage.sessions:
-                del self._usage_by_user[client.owner]
+            client.usage.pool.sessions -= 1
             self._connection.execute(system_tables.DELETE_SESSION, (number,))
             self._release(client, ALL_ACKNOWLEDGED)
 
     def close_of(self, owner: int) -> None:
         for client in list(self.clients.values()):
-            if client.owner == owner:
+            if client.usage.owner == owner:
                 self.close(client.number)
 
     def expire(self, passed_ms: int) -> None:
         """Advance the session clock, and close the sessions that have been idle for too long."""
         self.age_ms += max(0, passed_ms)
         system_tables.set_fact(self._connection, system_tables.AGE, b"%d" % self.age_ms)
-        self._close_expired()
-
-    def _close_expired(self) -> None:
         for client in list(self.clients.values()):
             if client.active_ms + client.keep_ms < self.age_ms:
                 self.close(client.number)
@@ -490,8 +492,16 @@ class WriteSessions:
         ]
 
 
+def _too_many_sessions(usage: Usage) -> bytes:
+    message = (
+        f"too many {usage.pool.name}: this user has {usage.sessions}, which is its share of the"
+        f" database's limit of {MAX_SESSIONS}; {usage.pool.hint}"
+    )
+    return encode(Failed(ErrorCode.TOO_MANY_SESSIONS, 0, message))
+
+
 def _memory_of(records: Iterable[Record]) -> int:
-    return sum(RECORD_BYTES + len(record[5]) for record in records)
+    return sum(RECORD_BYTES + len(record.result) for record in records)
 
 
 def _acknowledged_bytes(client: WriteSession, acknowledged: int) -> int:
@@ -501,7 +511,7 @@ def _acknowledged_bytes(client: WriteSession, acknowledged: int) -> int:
     size = 0
     for number in numbers:
         if first <= number <= acknowledged and number in results:
-            size += RECORD_BYTES + len(results[number][5])
+            size += RECORD_BYTES + len(results[number].result)
     return size
 
 

@@ -17,9 +17,12 @@ from raftsql.api.http import exchange
 from raftsql.api.http.api import Api
 from raftsql.limits import budget, quota
 from raftsql.net import http_connections
+from raftsql.replica.maintenance import EXPIRY_INTERVAL_MS
+from raftsql.replica.requests import CommandReply, Write
 from raftsql.server import web
 from raftsql.server.settings import SettingsError
 from raftsql.session.sql.limits import PAGE_BYTES
+from raftsql.sql.commands import CommandKind, encode
 from raftsql.util import time_slices
 from raftsql_common import tokens
 from tests.api.http.client import Client, execute
@@ -174,7 +177,7 @@ async def test_streams_count_toward_quota(tmp_path: Path, monkeypatch: pytest.Mo
         assert (await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]}))[0] == 200
 
 
-async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
+async def test_too_many_idempotency_keys_affect_only_new_keys_of_that_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftsql.engine.writes.sessions.MAX_SESSIONS", 4)
@@ -186,6 +189,22 @@ async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
         statuses = [(await post(eva, "/query", write, idempotency_key=key))[0] for key in "abca"]
         assert statuses == [200, 200, 429, 200]
         assert (await post(root, "/query", write, idempotency_key="d"))[0] == 200
+        assert (await post(eva, "/query", write))[0] == 200
+
+
+async def test_idempotency_key_lasts_five_minutes(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+
+        async def status_after(passed_ms: int) -> int:
+            expiry = Write(CommandKind.EXPIRE_SESSIONS, encode(passed_ms), CommandReply())
+            node.host.database.write(expiry)
+            write = {"sql": "CREATE TABLE t(x)"}
+            return (await post(Client(node.address), "/query", write, idempotency_key="a"))[0]
+
+        assert await status_after(0) == 200
+        # The first interval may have been almost over when the key was used.
+        assert await status_after(EXPIRY_INTERVAL_MS + 299_000) == 200
+        assert await status_after(EXPIRY_INTERVAL_MS + 301_000) == 400
 
 
 async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -198,27 +199,65 @@ def test_expired_sessions_make_room_at_session_limit(
     assert isinstance(harness.apply(harness.log.open_session(b"third")), WriteSessionOpened)
 
 
-def test_unused_sessions_are_evicted_at_session_limit(
+def test_session_limit_spares_sessions_that_are_about_to_write(
     harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At the session limit, opening a session evicts the oldest unused session.
+    """Clients that took each other's unused sessions would keep doing so until they timed out."""
+    monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
+    refused = harness.apply(harness.log.open_session(b"second"))
+    assert rejection(refused) is ErrorCode.TOO_MANY_SESSIONS
+    assert isinstance(harness.sql(INSERT, [1], session=client, sequence=1), Done)
 
-    Without eviction, any client could block all writes by opening the maximum number of sessions.
-    """
-    monkeypatch.setattr(sessions, "MAX_SESSIONS", 6)
-    harness.sql(INSERT, ["first"], session=client, sequence=1)
-    harness.sql(INSERT, ["second"], session=client, sequence=2, acknowledged=1)
-    idle = [harness.apply(harness.log.open_session(b"idle %d" % n)).session for n in range(2)]
+
+def open_key(harness: Any, number: int, user: int = 0) -> Any:
+    nonce = sessions.user_nonce(sessions.KEY_PREFIX + number.to_bytes(20), user)
+    return harness.apply(harness.log.open_session(nonce))
+
+
+@only_path("general")
+@pytest.mark.parametrize("user", [0, 7])
+def test_keys_leave_room_for_sessions_of_drivers(
+    harness: Any, monkeypatch: pytest.MonkeyPatch, user: int
+) -> None:
+    monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
+    first = open_key(harness, 1, user)
     harness.reopen()
-    newest = harness.apply(harness.log.open_session(b"newest"))
-    assert isinstance(newest, WriteSessionOpened)
-    assert isinstance(harness.sql(INSERT, ["newest"], session=newest.session, sequence=1), Done)
-    lost, kept = (harness.sql(INSERT, ["idle"], session=number, sequence=1) for number in idle)
-    assert rejection(lost) is ErrorCode.SESSION_UNKNOWN
-    assert isinstance(kept, Done)
-    again = harness.sql(INSERT, ["second"], session=client, sequence=2, acknowledged=1)
-    assert isinstance(again, Done)
-    assert harness.rows("SELECT count(*) FROM t") == [(4,)]
+    assert "idempotency keys" in open_key(harness, 2, user).message
+    assert open_key(harness, 1, user) == first
+    opened = harness.apply(harness.log.open_session(sessions.user_nonce(b"driver", user)))
+    assert isinstance(opened, WriteSessionOpened)
+
+
+@only_path("general")
+def test_large_results_of_keys_affect_neither_new_keys_nor_drivers(
+    harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_results(monkeypatch, 10_000)
+    long = "INSERT INTO t(b) VALUES (?) RETURNING zeroblob(1000)"
+    for number in range(12):
+        key = open_key(harness, number).session
+        assert isinstance(harness.sql(long, [number], session=key, sequence=1), Done)
+    assert rejection(harness.sql(long, [99], session=key, sequence=1)) is ErrorCode.RESULT_DISCARDED
+    first, retry = (harness.sql(long, [99], session=client, sequence=1) for _ in range(2))
+    assert isinstance(retry, Done)
+    assert retry == first
+
+
+@only_path("general")
+@pytest.mark.slow
+def test_key_takes_less_than_a_kilobyte(harness: Any, client: int) -> None:
+    count = 500
+    for number in range(count):
+        harness.sql(INSERT, [number], session=open_key(harness, number).session, sequence=1)
+    tracemalloc.start()
+    try:
+        with harness.machine.authorizer.disabled():
+            loaded = sessions.WriteSessions(harness.machine.connection)
+        used_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert loaded.keys.sessions == count
+    assert used_bytes < 1_000 * count
 
 
 def test_user_may_take_only_half_of_free_sessions(
@@ -253,22 +292,6 @@ def add_users(harness: Any) -> None:
 
 
 @only_path("general")
-def test_session_with_only_denied_writes_is_evicted(
-    harness: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
-    add_users(harness)
-    harness.sql("CREATE TABLE t(a)", settings=as_user(1))
-    first = harness.apply(harness.log.open_session(sessions.user_nonce(b"1", 2))).session
-    write = harness.log.sql("DELETE FROM t", session=first, sequence=1, settings=as_user(2))
-    assert rejection(harness.apply(write)) is ErrorCode.PERMISSION_DENIED
-    assert isinstance(
-        harness.apply(harness.log.open_session(sessions.user_nonce(b"2", 2))), WriteSessionOpened
-    )
-    assert harness.machine.owner(first) is None
-
-
-@only_path("general")
 def test_removing_user_closes_its_sessions(harness: Any) -> None:
     add_users(harness)
     admins, eves = (
@@ -290,7 +313,7 @@ def test_close_session_command_closes_session(harness: Any, client: int) -> None
 def limit_results(patch: pytest.MonkeyPatch, max_bytes: int) -> None:
     """Set the limit on the total size of stored results."""
     patch.setattr(sessions, "MAX_RETAINED_BYTES", max_bytes)
-    patch.setattr(sessions, "QUOTA_THRESHOLD_BYTES", max_bytes // 2)
+    patch.setattr(sessions, "MAX_POOL_BYTES", 2 * max_bytes)
 
 
 @only_path("general")
@@ -303,14 +326,14 @@ def test_limits_size_of_stored_results(
     """
     limit_results(monkeypatch, 10_000)
     long = "INSERT INTO t(b) VALUES (?) RETURNING zeroblob(1000)"
-    results = [harness.sql(long, [n], session=client, sequence=n) for n in range(1, 20)]
+    results = [harness.sql(long, [n], session=client, sequence=n) for n in range(1, 30)]
     done = [result for result in results if isinstance(result, Done)]
-    assert 3 < len(done) < 19
+    assert 3 < len(done) < 29
     assert {rejection(result) for result in results[len(done) :]} == {ErrorCode.TOO_MANY_SESSIONS}
     again = [harness.sql(long, [n], session=client, sequence=n) for n in (1, len(done))]
     assert isinstance(again[0], Done)
     assert rejection(again[1]) is ErrorCode.RESULT_DISCARDED
-    assert harness.machine.sessions.kept_bytes <= 5_000 + 2 * sessions.RECORD_BYTES
+    assert harness.machine.sessions.drivers.kept_bytes <= 10_000 + 2 * sessions.RECORD_BYTES
     resumed = harness.sql(long, [99], session=client, sequence=99, acknowledged=len(done))
     assert isinstance(resumed, Done)
 
@@ -400,7 +423,7 @@ def compare_batches(directory: Path, writes: list[Any], cuts: set[int], again: b
     assert actual == results
     assert dump(directory / "parts.db") == dump(directory / "whole.db")
     assert parts.sessions.contents() == whole.sessions.contents()
-    assert parts.sessions.kept_bytes == whole.sessions.kept_bytes
+    assert parts.sessions.drivers.kept_bytes == whole.sessions.drivers.kept_bytes
     whole.close()
     parts.close()
 
