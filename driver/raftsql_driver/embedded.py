@@ -68,6 +68,11 @@ def has_custom_settings(connection: AsyncConnection) -> bool:
     return connection._state.settings != DEFAULT_SETTINGS or connection._state.timeouts is not None
 
 
+def forget_conflict(connection: AsyncConnection) -> None:
+    """Don't treat a connection's next transaction as the retry of a conflict."""
+    connection._forget_conflict()
+
+
 async def execute(
     connection: AsyncConnection,
     statement: Prepared,

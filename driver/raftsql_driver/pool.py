@@ -335,6 +335,7 @@ class ConnectionPool(_Pool[Connection, None]):
         self._end_loan(connection)
         try:
             connection.rollback()
+            connection._forget_conflict()
             if self._reset is not None:
                 with connection:
                     self._reset(connection)
@@ -462,6 +463,7 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
         self._end_loan(connection)
         try:
             await connection.rollback()
+            connection._forget_conflict()
             if self._reset is not None:
                 async with connection:
                     await self._reset(connection)

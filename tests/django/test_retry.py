@@ -35,6 +35,7 @@ from django.core.files.storage import FileSystemStorage  # isort: skip
 from django.core.files.uploadedfile import SimpleUploadedFile  # isort: skip
 from django.core.handlers.asgi import ASGIRequest  # isort: skip
 from django.core.handlers.base import BaseHandler  # isort: skip
+from django.core.signals import request_finished  # isort: skip
 from django.db import DatabaseError, OperationalError, connections, transaction  # isort: skip
 from django.db.models import F  # isort: skip
 from django.http import HttpRequest, HttpResponse  # isort: skip
@@ -155,6 +156,18 @@ def account(database: Any, nodes: SharedNodes) -> Iterator[models.Account]:
 def test_function_is_retried_after_conflict(account: models.Account) -> None:
     run_transaction(lambda: add(1))
     assert models.Account.objects.get().cents == 1101
+
+
+def test_next_request_after_conflict_takes_no_lock(account: models.Account, database: Any) -> None:
+    concurrent_actions.append(concurrent_actions[0])
+    database.close_at = None  # The effect of CONN_MAX_AGE = None.
+    kept = database.connection
+    for _ in range(2):
+        with pytest.raises(OperationalError) as caught, transaction.atomic():
+            add(1)
+        assert isinstance(caught.value.__cause__, raftsql.SerializationFailure)
+        request_finished.send(None)
+    assert database.connection is kept
 
 
 def test_function_is_not_retried_after_other_error(account: models.Account) -> None:

@@ -105,6 +105,13 @@ def test_retries_are_limited(counter: Engine) -> None:
     assert count(counter) == 10
 
 
+def test_next_borrower_after_conflict_takes_no_lock(counter: Engine) -> None:
+    for _ in range(3):  # The pool has two connections, so one of them conflicts twice.
+        with pytest.raises(DBAPIError) as caught:
+            run_transaction(counter, ConflictingIncrement(counter, 1), max_retries=0)
+        assert isinstance(caught.value.orig, raftsql.SerializationFailure)
+
+
 def test_permanent_error_is_not_retried(counter: Engine) -> None:
     calls = []
 

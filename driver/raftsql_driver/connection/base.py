@@ -331,6 +331,10 @@ class BaseConnection(Generic[CursorT]):
         """
         self._transactions.is_managed = is_managed
 
+    def _forget_conflict(self) -> None:
+        """Note that the connection passes to another request or borrower, which is not a retry."""
+        self._transactions.forget_conflict()
+
     # Helpers for the blocking and asyncio classes.
 
     def _attach_replica(self) -> None:

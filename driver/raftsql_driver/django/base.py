@@ -401,6 +401,12 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         self.lost_transactions += self.connection is not None and self.connection.transaction_lost
         super()._rollback()
 
+    def close_if_unusable_or_obsolete(self) -> None:
+        """Separate two requests. Task queues also call this method between two tasks."""
+        if self.connection is not None:
+            self.connection._forget_conflict()
+        super().close_if_unusable_or_obsolete()
+
     def _close(self) -> None:
         self.counted_writes = self.committed_writes
         super()._close()

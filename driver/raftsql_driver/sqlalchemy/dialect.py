@@ -196,6 +196,7 @@ class RaftsqlDialect(SQLiteDialect):
         event.listen(engine, "checkout", bookmark.on_checkout)
         event.listen(engine, "checkin", bookmark.on_checkin)
         event.listen(engine, "checkin", restore_timeouts)
+        event.listen(engine, "checkin", _forget_conflict)
         event.listen(engine, "checkout", extend_alembic)
 
     def create_connect_args(self, url: URL) -> Any:
@@ -326,6 +327,11 @@ def _after_fork_in_child() -> None:
 
 
 platform.register_at_fork(after_in_child=_after_fork_in_child)
+
+
+def _forget_conflict(connection: Any, record: Any) -> None:
+    if connection is not None:
+        record.driver_connection._forget_conflict()
 
 
 def _replace_closed(connection: Any, record: Any, proxy: Any) -> None:

@@ -43,6 +43,9 @@ _WELL_FORMED: Final = re.compile(
 )
 """A SAVEPOINT or RELEASE that every node accepts, unless the name is a keyword."""
 
+RETRY_WINDOW_S: Final = 2.0
+"""Seconds after a conflict within which a connection's next transaction counts as its retry."""
+
 
 class Queued(NamedTuple):
     """A statement that waits in a pipeline."""
@@ -75,8 +78,8 @@ class TransactionControl:
         self.is_managed = False
         """Whether a framework controls the transaction. If so, the transaction doesn't end when its
         first savepoint is released, or when a statement with OR ROLLBACK fails."""
-        self._has_conflicted = False
-        """Whether the previous transaction was rolled back because of a conflict."""
+        self._conflict_at: float | None = None
+        """The time at which a conflict was rolled back, while its retry may still follow."""
 
     @property
     def sqlite3_autocommit(self) -> int:
@@ -189,9 +192,15 @@ class TransactionControl:
         is_concurrent = self.isolation_level == "CONCURRENT" and not self.autocommit
         return Begin.CONCURRENT if is_concurrent else Begin.IMMEDIATE
 
+    def forget_conflict(self) -> None:
+        """Don't treat the next transaction as the retry of a conflict."""
+        self._conflict_at = None
+
     def _new_transaction(self, begin: Begin) -> RemoteTransaction:
-        if self._has_conflicted:  # Lock first, or a faster client could starve every retry.
-            begin, self._has_conflicted = Begin.IMMEDIATE, False
+        if self._conflict_at is not None:
+            if self._state.cluster.state.clock() - self._conflict_at < RETRY_WINDOW_S:
+                begin = Begin.IMMEDIATE  # Lock first, or a faster client could starve every retry.
+            self.forget_conflict()
         self.owner = threading.get_ident()
         self.current = RemoteTransaction(self._state.cluster.state, begin)
         return self.current
@@ -302,7 +311,8 @@ class TransactionControl:
         if self.current is None:
             return
         self._state.trace_statement("ROLLBACK")
-        self._has_conflicted = type(self.current.lost) is errors.SerializationFailure
+        if type(self.current.lost) is errors.SerializationFailure:
+            self._conflict_at = self._state.cluster.state.clock()
         try:
             yield from self.current.rollback()
         finally:

@@ -330,6 +330,7 @@ def _take_session(exchange: Exchange, baton: str | None) -> SqlSession:
     kept = exchange.sessions.store.take(token, exchange.caller)
     if kept is None:
         raise HttpError(409, "stream_busy", "the stream's cursor has not been fully read yet")
+    kept.forget_conflict()  # Clients pool their streams.
     return exchange.use(kept)
 
 

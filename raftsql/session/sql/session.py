@@ -175,6 +175,10 @@ class SqlSession:
         if bookmark:
             self._connection.bookmark = bookmark
 
+    def forget_conflict(self) -> None:
+        """Don't treat the next transaction as a retry, which would take the write lock first."""
+        embedded.forget_conflict(self._connection)
+
     @property
     def bookmark(self) -> str:
         return self._connection.bookmark

@@ -298,6 +298,17 @@ def test_baton_continues_transaction(client: Client) -> None:
 
 
 @pytest.mark.e2e
+def test_next_request_after_conflict_takes_no_lock(client: Client) -> None:
+    baton, _ = client.pipeline(execute("PRAGMA foreign_keys = OFF"))  # The node keeps the stream.
+    for _ in range(2):
+        baton, _ = client.pipeline(execute("BEGIN"), execute("SELECT * FROM t"), baton=baton)
+        client.query("INSERT INTO t DEFAULT VALUES")
+        baton, results = client.pipeline(execute("DELETE FROM t"), execute("ROLLBACK"), baton=baton)
+        assert results[0]["code"] == "SQLITE_BUSY"
+    client.pipeline(CLOSE, baton=baton)
+
+
+@pytest.mark.e2e
 @pytest.mark.smoke
 def test_concurrent_transactions_overlap_and_conflict(client: Client) -> None:
     def begin(*statements: str) -> str | None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql_driver.transactions import control
 from tests.support.nodes import Nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
@@ -170,6 +171,53 @@ def test_only_explicit_autocommit_false_includes_reads_in_transaction(url: str) 
         assert not read_begins(connection)
         connection.autocommit = False
         assert read_begins(connection)
+
+
+@pytest.fixture
+def rival(url: str) -> Iterator[raftsql.Connection]:
+    """Yield a connection that causes conflicts in the table `stock`."""
+    with closing(raftsql.connect(url, autocommit=True)) as connection:
+        connection.execute("CREATE TABLE stock AS SELECT 10 AS n")
+        yield connection
+        connection.execute("DROP TABLE stock")
+
+
+def lose_conflict(connection: raftsql.Connection, rival: raftsql.Connection) -> None:
+    """Let `rival` overtake a transaction, which is possible only if its read takes no lock."""
+    connection.execute("SELECT n FROM stock")
+    rival.execute("UPDATE stock SET n = n - 1")
+    with pytest.raises(raftsql.SerializationFailure):
+        connection.execute("DELETE FROM stock")
+    connection.rollback()
+
+
+def test_transaction_long_after_conflict_takes_no_lock(
+    url: str, rival: raftsql.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control, "RETRY_WINDOW_S", 0)
+    with closing(raftsql.connect(url, isolation_level="SERIALIZABLE")) as connection:
+        for _ in range(2):
+            lose_conflict(connection, rival)
+
+
+def test_next_borrower_after_conflict_takes_no_lock(url: str, rival: raftsql.Connection) -> None:
+    with raftsql.ConnectionPool(url, kwargs={"isolation_level": "SERIALIZABLE"}) as pool:
+        for _ in range(2):
+            with pool.connection() as connection:
+                lose_conflict(connection, rival)
+
+
+async def test_next_async_borrower_after_conflict_takes_no_lock(
+    url: str, rival: raftsql.Connection
+) -> None:
+    async with raftsql.AsyncConnectionPool(url, kwargs={"isolation_level": "SERIALIZABLE"}) as pool:
+        for _ in range(2):
+            connection = await pool.getconn()
+            await connection.execute("SELECT n FROM stock")
+            rival.execute("UPDATE stock SET n = n - 1")
+            with pytest.raises(raftsql.SerializationFailure):
+                await connection.execute("DELETE FROM stock")
+            await pool.putconn(connection)
 
 
 def test_transaction_after_conflict_holds_write_lock(url: str) -> None:
