@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 STOP_SECONDS = 1
 """The grace period for running requests when the node stops."""
 
-KEEP_ALIVE_SECONDS = 60
+KEEP_ALIVE_SECONDS = 120
 """The timeout for idle connections in seconds.
 
-Common clients use a shorter timeout and close the connection first. Otherwise a client might send a
-request on a connection that the node has just closed.
+Common clients and proxies close an idle connection first, after at most 90 s. Otherwise they might
+send a request on a connection that the node has just closed.
 """
 
 MAX_HEADER_BYTES: Final = 32 << 10

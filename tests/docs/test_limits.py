@@ -133,9 +133,7 @@ CONSTANTS = {
     "Size of a SQL request": f"{SQL_LIMITS}.MAX_REQUEST_BYTES {SQL_LIMITS}.MAX_STATEMENTS",
     "Size of a read's result, unless": f"{SQL_LIMITS}.MAX_RESULT_BYTES",
     "Idle time of a session": f"{SQL_LIMITS}.IDLE_SECONDS {SQL_LIMITS}.STATELESS_IDLE_SECONDS",
-    "Stored SQL per session": (
-        f"{SQL_LIMITS}.MAX_STORED_STATEMENTS {SQL_LIMITS}.MAX_STORED_CHARACTERS"
-    ),
+    "Stored SQL per session": f"{SQL_LIMITS}.MAX_STORED_STATEMENTS",
     "Entries in the Raft log": f"{SETTINGS}.max_log_entries",
     "Size of the Raft log": f"{SETTINGS}.max_log_bytes",
 }

@@ -390,7 +390,7 @@ async def _handle(exchange: Exchange, session: SqlSession, request: Request) -> 
             return {"result": await _describe(session, _text(session, request))}
         case StoreSql():
             if not session.stored_sql.add(request.sql_id, request.sql):
-                message = "too much SQL is stored; free some with close_sql"
+                message = "too many statements are stored; free some with close_sql"
                 raise HttpError(400, "sql_store_full", message)
         case CloseSql():
             session.stored_sql.discard(request.sql_id)

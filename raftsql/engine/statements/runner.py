@@ -95,7 +95,7 @@ WRITE_RESULT_TOO_LARGE: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_TOOBIG,
     f"result too large: the statement returns more than {MAX_ROWS_BYTES} bytes of rows, so it was"
-    " rolled back",
+    " rolled back; return fewer columns, or change fewer rows at a time",
 )
 
 READ_RESULT_TOO_LARGE: Final = Failed(

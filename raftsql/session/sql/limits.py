@@ -27,8 +27,7 @@ PAGE_BYTES: Final = 4 << 20
 """The charge for a partly read result, which keeps one decoded page of rows in memory."""
 
 MAX_STORED_STATEMENTS: Final = 1_000
-MAX_STORED_CHARACTERS: Final = 512 << 10
-"""Maximum total length of the SQL that one session may store."""
+"""Maximum number of statements that one session may store. The quota limits their size."""
 
 IDLE_SECONDS: Final = 60.0
 """The idle timeout of a kept session. The leader rolls a transaction back sooner if the transaction

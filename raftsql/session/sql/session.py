@@ -11,7 +11,7 @@ from typing import Self
 from raftsql.limits.quota import CONNECTION_BYTES, Quota
 from raftsql.session.loopback import LoopbackCluster
 from raftsql.session.sql.errors import SqlSessionError
-from raftsql.session.sql.limits import MAX_STORED_CHARACTERS, MAX_STORED_STATEMENTS, Reservation
+from raftsql.session.sql.limits import MAX_STORED_STATEMENTS, Reservation
 from raftsql.session.sql.results import Result, Rows, RowStream, Summary
 from raftsql.session.sql.statements import Parser, prepare
 from raftsql_common.frames import Parameters
@@ -35,17 +35,20 @@ class StoredSql:
         return self._texts.get(number)
 
     def add(self, number: int, sql: str) -> bool:
-        """Store `sql`. Return False if the session stores too much SQL. Raises SqlSessionError."""
-        others = [len(text) for key, text in self._texts.items() if key != number]
-        if len(others) >= MAX_STORED_STATEMENTS or sum(others) + len(sql) > MAX_STORED_CHARACTERS:
+        """Store `sql`. Return False if there are too many statements. Raises SqlSessionError."""
+        if len(self._texts) >= MAX_STORED_STATEMENTS and number not in self._texts:
             return False
-        self._memory.add(len(sql))
+        self._memory.add(_memory_of(sql))
         self.discard(number)
         self._texts[number] = sql
         return True
 
     def discard(self, number: int) -> None:
-        self._memory.force(-len(self._texts.pop(number, "")))
+        self._memory.force(-_memory_of(self._texts.pop(number, "")))
+
+
+def _memory_of(text: str) -> int:
+    return len(text) if text.isascii() else 4 * len(text)
 
 
 class SqlSession:

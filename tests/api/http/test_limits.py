@@ -207,6 +207,23 @@ async def test_idempotency_key_lasts_five_minutes(tmp_path: Path) -> None:
         assert await status_after(EXPIRY_INTERVAL_MS + 301_000) == 400
 
 
+async def test_only_the_quota_limits_the_size_of_stored_sql(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quota, "NODE_BYTES", 16 << 20)
+    async with served(tmp_path, "--http-sql") as node:
+        baton, stored = None, 0
+        for number in range(16):
+            request = {"type": "store_sql", "sql_id": number, "sql": " " * (1 << 20)}
+            body = {"baton": baton, "requests": [request]}
+            status, response = await post(Client(node.address), "/v3/pipeline", body)
+            if status != 200 or response["results"][0]["type"] != "ok":
+                break
+            baton = response["baton"]
+            stored += 1
+        assert 1 < stored < 16
+
+
 async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "BODY_SECONDS", 0.1)
     async with served(tmp_path, "--http-sql") as node:
