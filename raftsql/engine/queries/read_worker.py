@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import socket
 import struct
+import traceback
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -32,6 +33,7 @@ from raftsql.engine.queries.reader import (
     ReadBusy,
     ReadCancelled,
     Reader,
+    internal_failure,
 )
 from raftsql.engine.queries.stored_rows import StorableCursor
 from raftsql.engine.queries.temporary_files import ReserveVFS, use_directory
@@ -307,6 +309,9 @@ class QueryWorker:
             outcome = Unavailable(f"cannot use a temporary file: {error}")
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
+        except Exception as error:
+            traceback.print_exc()
+            outcome = internal_failure(error)
         self._release_if_unused(request.view)
         view, is_usable = self.views.get(request.view), not is_out_of_memory(outcome)
         held = apsw.memory_used() - (self._latest.cached_bytes() if self._latest else 0)

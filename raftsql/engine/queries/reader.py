@@ -559,6 +559,12 @@ _NODE_CODES: Final = frozenset({apsw.SQLITE_INTERRUPT, apsw.SQLITE_BUSY, apsw.SQ
 """The primary result codes that are not a query's result, because a retry may succeed."""
 
 
+def internal_failure(error: Exception) -> Failed:
+    """Return the result of a read that has met a bug. The caller logs the traceback."""
+    message = f"internal error in the node: {type(error).__name__}; the node's log has details"
+    return Failed(ErrorCode.SQL, apsw.SQLITE_INTERNAL, message)
+
+
 def query_failure(error: BaseException, sql: str) -> Failed:
     """Convert an error caused by the query `sql` to a `Failed` result.
 

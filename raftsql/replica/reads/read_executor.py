@@ -17,7 +17,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftsql.engine.queries.reader import FatalReadError, Page, ReadBusy, ServerCursor
+from raftsql.engine.queries.reader import (
+    FatalReadError,
+    Page,
+    ReadBusy,
+    ServerCursor,
+    internal_failure,
+)
 from raftsql.raft.node import Node
 from raftsql.replica.reads.readers import OpenDatabase, SchemaNotLoaded
 from raftsql.replica.reads.worker_pool import TOO_MANY_HELD, WorkerPool
@@ -112,6 +118,10 @@ class ReadExecutor:
         except (ReadBusy, FatalReadError) as error:
             self._reject(reads, error)
             self._wake()
+        except Exception as error:
+            log.exception("internal error while loading the schema for reads")
+            self._respond([(read, internal_failure(error)) for read in reads])
+            self._wake()
         else:
             self.run(reads)
 
@@ -125,6 +135,11 @@ class ReadExecutor:
         except (ReadBusy, FatalReadError) as error:
             self._reject(reads, error)
             return len(reads)
+        except SchemaNotLoaded:
+            raise
+        except Exception:  # In the workers, only the read that causes the error can fail.
+            log.exception("internal error in a batch of inline reads")
+            results = [None] * len(inline)
         if len(results) < len(inline):
             reads = reads[: reads.index(inline[len(results)])]
         tried = dict(zip(inline, results, strict=False))

@@ -12,6 +12,7 @@ sent in time slices, so many watchers delay other work but never block it.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -29,7 +30,7 @@ from raftsql.engine.changes import (
     parse_position,
     permission_error,
 )
-from raftsql.engine.queries.reader import FatalReadError, ReadBusy, ReadCancelled
+from raftsql.engine.queries.reader import FatalReadError, ReadBusy, ReadCancelled, internal_failure
 from raftsql.engine.sqlite import system_tables
 from raftsql.replica.reads.readers import OpenDatabase
 from raftsql.replica.replica import Replica
@@ -38,6 +39,8 @@ from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
 from raftsql.util.jobs import spawn
 from raftsql.util.threads import JobThread
 from raftsql.util.time_slices import TimeSlices
+
+log = logging.getLogger("raftsql.replica")
 
 MAX_POLL_MS: Final = 60_000
 """Maximum duration of a poll in milliseconds. A poll without changes returns an empty response."""
@@ -262,6 +265,11 @@ class Watches:
                 except FatalReadError as error:
                     self._fail(error.reason(self._stores.database))
                     self._reject(polls, ErrorCode.SHUTTING_DOWN, _SHUTTING_DOWN)
+                except Exception as error:
+                    log.exception("internal error in a watch")
+                    await self._slices.for_each(
+                        polls, partial(self._respond, internal_failure(error))
+                    )
                 else:
                     await self._slices.for_each(polls, partial(self._respond, found))
 

@@ -22,6 +22,7 @@ simulator gives it workers that run in the same process.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -42,7 +43,13 @@ from raftsql.engine.queries.read_worker import (
     Stored,
     Unavailable,
 )
-from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerCursor
+from raftsql.engine.queries.reader import (
+    MAX_PAGE_ROWS,
+    Page,
+    ReadBusy,
+    ServerCursor,
+    internal_failure,
+)
 from raftsql.engine.transactions.read_set import ReadSet, RecordedRead
 from raftsql.raft.messages import ORIGIN
 from raftsql.replica.reads.memory_budget import MemoryBudget, Usage
@@ -50,6 +57,8 @@ from raftsql.replica.requests import CommandReply, Read, is_abandoned, out_of_ti
 from raftsql.sql.access import Access, share_left
 from raftsql.sql.commands import ErrorCode, Failed
 from raftsql.sql.timeouts import statement_timeout_message
+
+log = logging.getLogger("raftsql.replica")
 
 MAX_RUNNING: Final = 16
 """Default for the maximum number of reads that run in workers concurrently."""
@@ -329,10 +338,21 @@ class WorkerPool:
                     self._start(job)
             except ReadBusy as error:
                 refusal = ErrorCode.OVERLOADED, str(error)
+            except Exception as error:
+                self._fail_to_start(job, error)
+                continue
             if refusal is not None:
                 self._remove(job)
                 self._reject(job, *refusal)
                 self.release_unused(job.view)
+
+    def _fail_to_start(self, job: _Job, error: Exception) -> None:
+        log.error("internal error while starting a read", exc_info=error)
+        if job.view.host is not None:
+            self._running.pop(job.view.host, None)
+        self._remove(job)
+        self._respond(job.read, internal_failure(error))
+        self.release_unused(job.view)
 
     def _admit(self) -> None:
         for own in list(self._at_limit.values()):
@@ -777,7 +797,7 @@ _CRASHED: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_ABORT,
     "the worker process that ran the query has crashed or was killed. The system may be out of"
-    " memory: see max_read_memory_bytes and max_read_workers",
+    " processes or memory: see max_read_memory_bytes and max_read_workers",
 )
 
 

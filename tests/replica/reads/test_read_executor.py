@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
+from raftsql.engine.queries.inline_reader import InlineReader
 from raftsql.engine.queries.reader import FatalReadError, ReadBusy, Reader
 from raftsql.replica.reads.read_executor import MAX_BATCH, ReadExecutor
+from raftsql.replica.reads.worker_process import WorkerProcess
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode
 from raftsql.util import time_slices
@@ -133,3 +135,20 @@ async def test_fatal_read_error_rejects_reads_and_stops_node(
                 await reply.future
             assert rejected.value.error_code is ErrorCode.SHUTTING_DOWN
         assert node.replica_loop.failure is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "method"), [(InlineReader, "pin_schema"), (WorkerProcess, "send")]
+)
+async def test_unexpected_error_fails_only_that_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, method: str
+) -> None:
+    monkeypatch.setattr(InlineReader, "try_read", Mock(side_effect=KeyError))
+    async with running(tmp_path / "d") as node:
+        node.replica_loop.read_executor.pool.max_running = 1
+        with monkeypatch.context() as patched:
+            patched.setattr(owner, method, Mock(side_effect=KeyError))
+            assert b"internal error" in await node.database.read_locally("SELECT 1", 0, 60)
+        assert b"served" in await node.database.read_locally("SELECT 'served'", 0, 60)
+        assert node.replica_loop.failure is None
