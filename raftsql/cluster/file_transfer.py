@@ -485,6 +485,9 @@ class FileTransfer:
         except (FileMissing, Unreachable, *COPY_ERRORS) as error:
             log.warning("cannot send a snapshot to node %d: %s", peer, error)
             await asyncio.sleep(self._next_backoff(peer))
+        except Exception:  # Raft asks for another attempt only after `resume`.
+            log.exception("internal error while sending a snapshot to node %d", peer)
+            await asyncio.sleep(self._next_backoff(peer))
         finally:
             self._sending.pop(peer, None)
         snapshots.resume(peer)

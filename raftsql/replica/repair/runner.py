@@ -108,10 +108,9 @@ class RepairRunner:
                     await self._perform(action)
                 except FileMissing as missing:
                     await self._perform(self._repair.wait_for(str(missing)))
+            self._repair.finish(self._now_ms(), was_replaced=not isinstance(action, Reopen))
         except Exception as error:
             self._replica.io.fail(error)
-            return
-        self._repair.finish(self._now_ms(), was_replaced=not isinstance(action, Reopen))
         self._wake()
 
     async def _close_database(self) -> None:
