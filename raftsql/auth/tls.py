@@ -18,7 +18,7 @@ import grpc
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-from raftsql.util.jobs import is_shortage
+from raftsql.util.shortages import is_shortage
 
 T = TypeVar("T")
 

@@ -14,17 +14,14 @@ everything from file names, and it ignores names that the archive key did not si
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import posixpath
-import threading
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 import apsw
 
@@ -54,10 +51,10 @@ from raftsql.replica.database import Database, JobCancelled
 from raftsql.sql.commands import CommandKind, build_of, changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 from raftsql.util.jobs import Job, Jobs, OnError, Outcome
+from raftsql.util.threads import DaemonThreads
 
 log = logging.getLogger("raftsql.backup")
 
-T = TypeVar("T")
 
 SEGMENT_BYTES: Final = 8 << 20
 """Maximum uncompressed payload size of a segment. A larger entry is stored alone in a segment."""
@@ -67,7 +64,7 @@ IDLE_ENTRIES: Final = 10_000
 
 ON_ERROR: Final = OnError(
     expected=(BackupError, JobCancelled, StorageError, apsw.Error, OSError),
-    advice="Check that this node can write to archive_to",
+    advice="Check that this node can read, write and delete files in archive_to",
 )
 
 BASE_SECONDS: Final = 86_400.0
@@ -82,7 +79,7 @@ the last base backup's size.
 
 
 class Archiver:
-    """The background task that uploads the log and base backups while this node is the leader."""
+    """The jobs that upload the log and base backups while this node is the leader."""
 
     def __init__(
         self,
@@ -127,7 +124,10 @@ class Archiver:
         """The index of the last archived entry when the archive was last up to date."""
         self._complete_at = time.time()
         """The time when the archive was last up to date, or when this node became the leader."""
+        self._has_new_base = False
+        """Whether a base backup was uploaded since the expired files were last deleted."""
         self._jobs: list[Job] = []
+        self._threads = DaemonThreads("archive", 2)  # One for each job.
 
     def start(self, jobs: Jobs) -> None:
         """Archive whenever this node is the leader, until `stop` is called."""
@@ -154,10 +154,10 @@ class Archiver:
         return Outcome.NOT_DUE
 
     async def _archive_base(self) -> Outcome | None:
-        if self._database.group.leads and self._is_base_due():
-            await self._send_base()
-            return None
-        return Outcome.NOT_DUE
+        if not (self._database.group.leads and (self._is_base_due() or self._has_new_base)):
+            return Outcome.NOT_DUE
+        await self._send_base()
+        return None
 
     # Log segments.
 
@@ -167,7 +167,7 @@ class Archiver:
         started, is_full = time.time(), True
         while is_full:
             try:
-                is_full = await run_in_daemon(self._send_segment)
+                is_full = await self._threads.run(self._send_segment)
             except EntriesCompacted:
                 log.warning(
                     "entries after %d were compacted before they were archived; starting over with"
@@ -184,11 +184,11 @@ class Archiver:
         term, raft_log = self._database.group.term, self._database.log
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._database.log.retain_after(raft_log.base_index)
-        listing = await self.list_archive()
+        listing = await self._threads.run(self.list_archive)
         own_bases = list(filter(self._matches_log, listing.bases))
-        archive = await run_in_daemon(listing.since, own_bases[-1] if own_bases else None)
-        self._next_upload = await run_in_daemon(listing.next_upload)
-        await run_in_daemon(self._send_password_keys)
+        archive = await self._threads.run(listing.since, own_bases[-1] if own_bases else None)
+        self._next_upload = await self._threads.run(listing.next_upload)
+        await self._threads.run(self._send_password_keys)
         newest = archive.segments[-1:] or archive.bases[-1:]
         if newest and newest[0].name.endswith(ENCRYPTED_EXTENSION) and not self._recipients:
             log.warning(
@@ -221,9 +221,9 @@ class Archiver:
         raft_log = self._database.log
         return base.last < raft_log.base_index or raft_log.contains(base.end)
 
-    async def list_archive(self) -> Listing:
-        """List this cluster's base backups and directories of segments. Raises OSError."""
-        return await run_in_daemon(Listing, self._destination, self._cluster, self.key)
+    def list_archive(self) -> Listing:
+        """List the base backups and directories of segments. Blocks, and raises OSError."""
+        return Listing(self._destination, self._cluster, self.key)
 
     def _send_password_keys(self) -> None:
         """Upload the password keys that the archive lacks. This method blocks."""
@@ -307,11 +307,17 @@ class Archiver:
 
     async def _send_base(self) -> None:
         """Upload a base backup if one is due, and then delete expired files."""
-        if not self._is_base_due():
-            return
+        if self._is_base_due():
+            await self._upload_base()
+            self._has_new_base = True
+        if self._has_new_base:
+            await self._delete_expired()
+            self._has_new_base = False
+
+    async def _upload_base(self) -> None:
         started_bytes, started_ms = self._since_bytes, int(time.time() * 1000)
         async with self._backups.temporary_copy() as (path, last):
-            if corruption := await run_in_daemon(find_file_corruption, path):
+            if corruption := await self._threads.run(find_file_corruption, path):
                 raise BackupError(f"this node's database is corrupted: {corruption}")
             with closing(open_immutable(path)) as connection:
                 end, clock_ms = system_tables.position(connection)
@@ -320,11 +326,10 @@ class Archiver:
                 self._check_space_to_encrypt(path)
             # A database has no timestamp until its first write.
             description = describe_base(self._cluster, end, clock_ms or started_ms)
-            await run_in_daemon(self._upload, path, description, ".base")
+            await self._threads.run(self._upload, path, description, ".base")
         self._base, self._base_at, self._base_bytes = last, time.time(), size
         self._since_bytes -= started_bytes
         log.info("archived a base backup at entry %d", last)
-        await self._delete_expired()
 
     def _check_space_to_encrypt(self, path: Path) -> None:
         """Raise BackupError if an encrypted copy of `path` would use the disk reserve."""
@@ -354,23 +359,23 @@ class Archiver:
         """
         # Use the cluster's time, so that a wrong clock on this machine cannot delete anything.
         horizon_ms = self._database.group.clock_ms() - self._keep_seconds * 1000
-        listing = await self.list_archive()
+        listing = await self._threads.run(self.list_archive)
         old = [base for base in listing.bases if base.clock_ms <= horizon_ms]
         if not old:
             return
         # After a key change on an idle cluster, several base backups have the same position.
         old.sort(key=lambda base: (base.term, base.last, base.profile == self._profile))
         for base in old[:-1]:
-            await run_in_daemon(self._destination.delete, base.name)
+            await self._threads.run(self._destination.delete, base.name)
         for directory in listing.directories:
-            segments = await run_in_daemon(listing.segments_in, directory)
+            segments = await self._threads.run(listing.segments_in, directory)
             for segment in segments:
                 if segment.last <= old[-1].last and segment.clock_ms <= horizon_ms:
-                    await run_in_daemon(self._destination.delete, segment.name)
+                    await self._threads.run(self._destination.delete, segment.name)
             if segments and segments[-1].ends_after(old[-1]):
                 return
             if directory != listing.directories[-1]:  # An upload may be about to use the last one.
-                await run_in_daemon(self._destination.delete_if_empty, directory)
+                await self._threads.run(self._destination.delete_if_empty, directory)
 
     def status(self) -> dict[str, Any]:
         return {
@@ -380,25 +385,6 @@ class Archiver:
             "age_seconds": round(time.time() - self._complete_at),
             "failure": next((job.failure for job in self._jobs if job.failure), None),
         }
-
-
-async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
-    """Run a blocking job in a daemon thread.
-
-    A stopping node does not wait for the thread, because an upload may be large and an object store
-    may be unresponsive.
-    """
-    done: Future[T] = Future()
-    done.set_running_or_notify_cancel()  # The job continues even if its caller is canceled.
-
-    def run() -> None:
-        try:
-            done.set_result(job(*arguments))
-        except Exception as error:
-            done.set_exception(error)
-
-    threading.Thread(target=run, name="archive", daemon=True).start()
-    return await asyncio.wrap_future(done)
 
 
 def _is_of_other_build(entry: Entry) -> bool:

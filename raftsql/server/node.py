@@ -307,7 +307,10 @@ class NodeServer:
         if _archive_settings(settings) != _archive_settings(before) or (
             self.archiver is not None and self.archiver.key.differs_from(settings.archive_key_file)
         ):
-            self._restart_archiver(self.database)
+            try:
+                self._restart_archiver(self.database)
+            except OSError as error:
+                log.error("cannot change the archive's settings, so restart the node: %s", error)
 
     def _configure(self, database: Database) -> None:
         settings = self.settings
@@ -432,19 +435,24 @@ class NodeServer:
         return LogContext(self.bootstrap.me.node, term)
 
     def _restart_archiver(self, database: Database) -> None:
+        archiver = self._create_archiver(database)  # If this fails, the old one keeps running.
         if self.archiver is not None:
             self.archiver.stop()
-        self.archiver = None
+        self.archiver = archiver
+        if archiver is not None:
+            archiver.start(self.jobs)
+
+    def _create_archiver(self, database: Database) -> Archiver | None:
         settings, backups = self.settings, self.admin.backups
         if not settings.archive_to:
-            return
+            return None
         # Imported here because most nodes have no archive, and these modules slow down startup.
         from raftsql.backup.archiver import Archiver
         from raftsql.backup.files import destination
         from raftsql.backup.signing import ArchiveKey
 
         assert backups is not None, "the admin service is attached before archiving starts"
-        self.archiver = Archiver(
+        return Archiver(
             database,
             backups,
             destination(settings.archive_to),
@@ -454,7 +462,6 @@ class NodeServer:
             every_seconds=settings.archive_interval_seconds,
             keep_seconds=settings.archive_retention_days * 86_400,
         )
-        self.archiver.start(self.jobs)
 
     def running_jobs(self) -> list[Job]:
         """Return the jobs of the node and of its replica."""

@@ -17,6 +17,7 @@ import socket
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
@@ -39,6 +40,7 @@ from raftsql.server.settings import (
 )
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.errors import DatabaseBehind, StorageError
+from raftsql.util.jobs import Job, Jobs
 from raftsql.util.threads import JobThread
 from raftsql_common import platform
 
@@ -138,7 +140,7 @@ async def _serve(
     http_servers = _start_http_servers(server)
     systemd = Systemd(os.environ)
     systemd.notify("READY=1", f"MAINPID={os.getpid()}")
-    systemd.feed_watchdog()
+    systemd.feed_watchdog(server.jobs)
     try:
         try:
             datadir = await _unless_stopped(_open_data_dir(bootstrap, settings.lease_ms), stop)
@@ -298,7 +300,7 @@ class Systemd:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "").replace("@", "\0", 1)
         self._alive_seconds = int(environment.get("WATCHDOG_USEC", "0") or 0) / 2e6
-        self._timer: asyncio.TimerHandle | None = None
+        self._job: Job | None = None
         # Opened now, because a notification that lacks a descriptor could get the node killed.
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.settimeout(NOTIFY_SECONDS)
@@ -313,12 +315,11 @@ class Systemd:
         except OSError as error:
             log.warning("cannot notify systemd: %s", error)
 
-    def feed_watchdog(self) -> None:
+    def feed_watchdog(self, jobs: Jobs) -> None:
         """Notify the watchdog that the event loop is running, twice per watchdog period."""
         if self._alive_seconds:
-            self.notify("WATCHDOG=1")
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self._alive_seconds, self.feed_watchdog)
+            feed = partial(self.notify, "WATCHDOG=1")
+            self._job = jobs.repeat("systemd_watchdog", feed, self._alive_seconds, at_once=True)
 
     @contextlib.contextmanager
     def feeding_from_thread(self) -> Iterator[None]:
@@ -338,6 +339,6 @@ class Systemd:
             done.set()
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._job is not None:
+            self._job.cancel()
         self._socket.close()

@@ -7,6 +7,7 @@ validated in a thread.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from threading import Thread
 
 import apsw
@@ -34,6 +35,8 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
+from raftsql.util.shortages import with_descriptor
+from raftsql.util.threads import start_daemon
 from raftsql_common.frames import Run, ValidationResult, Work
 from raftsql_common.tokens import Control, split
 
@@ -86,11 +89,11 @@ class Admission:
         Only writes need the parser, and reads don't wait for it to load.
         """
         if self._loader is None:
-            self._loader = Thread(target=self._load, name="sqlglot", daemon=True)
-            self._loader.start()
+            with suppress(RuntimeError):  # No thread is available. The next client tries again.
+                self._loader = start_daemon("sqlglot", self._load, 0)
 
     def _load(self) -> None:
-        tree.load()
+        with_descriptor(tree.load)
         self.is_ready = True
 
     def examine(self, sql: str, mode: Mode) -> StatementInfo:

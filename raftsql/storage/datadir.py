@@ -36,6 +36,7 @@ from msgspec.structs import asdict
 from raftsql.raft.messages import NodeId, Position
 from raftsql.storage.errors import REPLACE_THE_NODE, DataDirError
 from raftsql.storage.files import CorruptMetadata, File, Files, read_metadata, write_metadata
+from raftsql.util.shortages import check_descriptor
 
 FORMAT = 1
 """The version of the directory layout and its file formats."""
@@ -123,6 +124,7 @@ class DataDir:
         """Write and sync a small file. An error is ignored, because it is a response too."""
         path = self.directory / "probe"
         with suppress(OSError):
+            check_descriptor()  # Waiting for one would delay the saves behind this probe.
             file = self._files.open(path) if self._files.exists(path) else self._files.create(path)
             with closing(file):
                 file.write(0, b"probe\n")

@@ -24,6 +24,7 @@ from typing import Any
 
 from crc32c import crc32c
 
+from raftsql.util.shortages import with_descriptor
 from raftsql_common import platform
 
 
@@ -83,10 +84,14 @@ class Files:
 
     def create(self, path: Path) -> File:
         """Create and open an empty file, truncating any existing file."""
-        return File(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
+        return File(
+            with_descriptor(
+                os.open, path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600
+            )
+        )
 
     def open(self, path: Path) -> File:
-        return File(os.open(path, os.O_RDWR | os.O_CLOEXEC))
+        return File(with_descriptor(os.open, path, os.O_RDWR | os.O_CLOEXEC))
 
     def exists(self, path: Path) -> bool:
         return path.exists()
@@ -112,7 +117,7 @@ class Files:
 
     def sync_directory(self, path: Path) -> None:
         """Make the entries of a directory durable."""
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = with_descriptor(os.open, path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             platform.sync(descriptor)
         finally:
@@ -124,7 +129,7 @@ class Files:
         Return the open file, or None if the file is already locked. The kernel releases the lock
         when the file is closed or the process exits.
         """
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = with_descriptor(os.open, path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         file = File(descriptor)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -137,6 +137,11 @@ class Journal:
         """The number of bytes written to all segments."""
         return sum(segment.end for segment in self._segments)
 
+    @property
+    def paths(self) -> list[Path]:
+        """The files of the segments and of their indexes, some of which may not exist."""
+        return [path for s in self._segments for path in (s.path, index_path(s.path))]
+
     def first_within(self, max_bytes: int) -> int:
         """Return the first index in the newest segments that together fit in `max_bytes`.
 

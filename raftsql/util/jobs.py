@@ -11,13 +11,14 @@ A task that serves one request or connection is either awaited, or started with 
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from enum import Enum, auto
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple, TypeVar
+
+from raftsql.util.shortages import is_shortage
 
 log = logging.getLogger("raftsql.jobs")
 
@@ -37,8 +38,6 @@ STABLE_SECONDS = 1.0
 
 REMINDER_SECONDS: Final = 3_600.0
 """Minimum interval between log lines about the same problem."""
-
-_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.EAGAIN)
 
 
 class Outcome(Enum):
@@ -234,8 +233,3 @@ def _finished(task: asyncio.Task[Any]) -> None:
     _spawned.discard(task)
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("a background task failed with an internal error", exc_info=error)
-
-
-def is_shortage(error: BaseException) -> bool:
-    """Return whether an error means that no descriptor, thread or process was available."""
-    return isinstance(error, OSError) and error.errno in _SHORTAGES

@@ -6,8 +6,11 @@ import asyncio
 import errno
 import logging
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from queue import SimpleQueue
 from typing import Any, Final, TypeVar
 
 log = logging.getLogger("raftsql.threads")
@@ -46,14 +49,7 @@ def start_daemon(name: str, target: Callable[[], None], stack_bytes: int) -> thr
 def call_with_stack(name: str, job: Callable[[], T], stack_bytes: int) -> T:
     """Run `job` in a new thread with the given stack size, and return or raise its outcome."""
     outcome: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            outcome.set_result(job())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    thread = start_daemon(name, run, stack_bytes)
+    thread = start_daemon(name, partial(_resolve, outcome, job), stack_bytes)
     try:
         return outcome.result()
     finally:
@@ -82,3 +78,40 @@ class JobThread(ThreadPoolExecutor):
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a job and return its result. Cancelling the caller doesn't stop the job."""
         return await asyncio.get_running_loop().run_in_executor(self, job, *arguments)
+
+
+class DaemonThreads:
+    """Like `JobThread`, but the process can exit while a job is waiting for the network.
+
+    The threads end after this object has been collected.
+    """
+
+    def __init__(self, name: str, count: int = 1) -> None:
+        """Start the threads. Raises OSError."""
+        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        for _ in range(count):
+            try:
+                start_daemon(name, partial(_run_queue, self._queue), 0)
+            except RuntimeError as error:
+                raise OSError(errno.EAGAIN, f"cannot start the {name} thread") from error
+            weakref.finalize(self, self._queue.put, None)
+
+    async def run(self, job: Callable[..., T], *arguments: Any) -> T:
+        """Run a job and return its result. Cancelling the caller doesn't stop the job."""
+        outcome: Future[T] = Future()
+        outcome.set_running_or_notify_cancel()
+        self._queue.put(partial(_resolve, outcome, partial(job, *arguments)))
+        return await asyncio.wrap_future(outcome)
+
+
+def _run_queue(queue: SimpleQueue[Callable[[], None] | None]) -> None:
+    while job := queue.get():
+        job()
+        del job  # It may refer to the queue's owner.
+
+
+def _resolve(outcome: Future[T], job: Callable[[], T]) -> None:
+    try:
+        outcome.set_result(job())
+    except BaseException as error:
+        outcome.set_exception(error)

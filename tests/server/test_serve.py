@@ -25,6 +25,7 @@ from raftsql.server import serve
 from raftsql.server.serve import Systemd, reload, warn_if_name_is_local
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
 from raftsql.storage.datadir import DataDir
+from raftsql.util.jobs import Jobs
 from tests.support.archive import write_key_file
 from tests.support.nodes import Node
 from tests.support.server import create_server, parse_configuration, parse_settings
@@ -246,7 +247,7 @@ async def test_feeds_watchdog_repeatedly() -> None:
     loop = asyncio.get_running_loop()
     systemd = Systemd({"NOTIFY_SOCKET": address, "WATCHDOG_USEC": "20000"})
     with receiver:
-        systemd.feed_watchdog()
+        systemd.feed_watchdog(Jobs())
         for _ in range(3):
             assert await asyncio.wait_for(loop.sock_recv(receiver, 100), 20) == b"WATCHDOG=1"
         systemd.close()
@@ -279,8 +280,8 @@ async def test_feeds_watchdog_while_database_opens(
 
 async def test_starts_no_timer_without_watchdog() -> None:
     systemd = Systemd({"NOTIFY_SOCKET": "/nowhere"})
-    systemd.feed_watchdog()
-    assert systemd._timer is None
+    systemd.feed_watchdog(Jobs())
+    assert systemd._job is None
     systemd.close()
 
 

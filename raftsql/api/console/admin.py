@@ -27,10 +27,11 @@ from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.status import printable_line
 from raftsql.auth.authenticator import CallRejected
 from raftsql.backup.archive import ArchiveError, LoggedWrite, newest_writes
-from raftsql.backup.archiver import Archiver, run_in_daemon
+from raftsql.backup.archiver import Archiver
 from raftsql.backup.encryption import IdentityRequired
 from raftsql.session.metrics import shortened
 from raftsql.util.clock import format_time
+from raftsql.util.threads import DaemonThreads
 from raftsql_proto import admin_pb2
 from raftsql_shell import statistics
 from raftsql_shell.messages import to_dict
@@ -200,11 +201,12 @@ async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
     deadline, is_complete = monotonic() + HISTORY_SECONDS, True
     since_ms, logged = 0, list[LoggedWrite]()
     try:
-        listing = await archiver.list_archive()
-        archive, older = await run_in_daemon(listing.tail)
-        extent = await run_in_daemon(archive.describe_range)
+        thread = DaemonThreads("history")
+        listing = await thread.run(archiver.list_archive)
+        archive, older = await thread.run(listing.tail)
+        extent = await thread.run(archive.describe_range)
         segments = newest_writes(archive, table, last=MAX_WRITES, older=older)
-        while is_complete and (read := await run_in_daemon(next, segments, None)):
+        while is_complete and (read := await thread.run(next, segments, None)):
             since_ms, logged = read
             is_complete = monotonic() < deadline
     except IdentityRequired as error:

@@ -21,6 +21,7 @@ from raftsql.engine.functions.registry import add_functions
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
 from raftsql.raft.messages import SnapshotMeta
+from raftsql.util.shortages import with_descriptor
 from raftsql_common import platform
 from raftsql_common.file_header import FILE_HEADER_BYTES, SQLITE_FILE, page_size
 
@@ -205,7 +206,7 @@ class Disk:
         SQLite's POSIX locks on the file. Syncing a WAL is safe, because SQLite holds no locks on
         the WAL file.
         """
-        with path.open("r+b") as file:
+        with with_descriptor(lambda: path.open("r+b")) as file:
             self.sync_open_file(file)
 
     def sync_open_file(self, file: BinaryIO) -> None:
@@ -213,7 +214,7 @@ class Disk:
         platform.sync_data(file.fileno())
 
     def sync_directory(self, path: Path) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = with_descriptor(os.open, path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             platform.sync(descriptor)
         finally:

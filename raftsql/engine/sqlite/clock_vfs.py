@@ -15,6 +15,8 @@ from typing import Final
 
 import apsw
 
+from raftsql.util.shortages import check_descriptor, with_descriptor
+
 UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000
 """The Unix epoch in SQLite's time scale: milliseconds since noon on November 24, 4714 BC."""
 
@@ -56,9 +58,15 @@ class ClockVFS(apsw.VFS):
         super().__init__(self.vfs_name, base)
         own, inherited = _structure_of(self.vfs_name), _structure_of(base)
 
+        def open_once(*arguments: int | None) -> int:
+            code = int(inherited.xOpen(ctypes.addressof(inherited), *arguments))
+            if code == apsw.SQLITE_CANTOPEN:
+                check_descriptor()
+            return code
+
         def open_file(_: int, name: int | None, file: int, flags: int, out: int | None) -> int:
             try:
-                return int(inherited.xOpen(ctypes.addressof(inherited), name, file, flags, out))
+                return with_descriptor(open_once, name, file, flags, out)
             except BaseException:  # ctypes would return an arbitrary result code.
                 return apsw.SQLITE_CANTOPEN
 

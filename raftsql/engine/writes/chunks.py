@@ -46,6 +46,7 @@ from raftsql.sql.commands import (
     encode,
     texts_in,
 )
+from raftsql.util.shortages import with_descriptor
 from raftsql_common.spool import Spool
 
 CHUNK_BYTES: Final = 1 << 20
@@ -182,7 +183,7 @@ class StagedChunks:
             self.membership = entry.payload
             return
         try:
-            self._spool.write(memoryview(entry.payload)[HEADER_BYTES:])
+            with_descriptor(self._spool.write, memoryview(entry.payload)[HEADER_BYTES:])
         except OSError as error:
             raise StateMachineStopped(
                 f"cannot write entry {entry.index} to a temporary file: {error}"

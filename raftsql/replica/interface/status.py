@@ -133,7 +133,7 @@ def describe(loop: ReplicaLoop, awaited: str) -> DatabaseStatus:
         write_lock_holder=write_lock_holder(loop),
         database_bytes=_size(stores.database),
         wal_bytes=stores.machine.wal_bytes,
-        journal_bytes=sum(_size(path) for path in stores.datadir.journal.iterdir()),
+        journal_bytes=sum(_size(path) for path in stores.journal.paths),
         sessions=len(stores.machine.sessions.clients),
         compactions=loop.log_compaction.compactions,
         waiting_for=loop.installer.waiting_for or awaited or None,
