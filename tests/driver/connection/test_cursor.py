@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 
@@ -19,7 +20,11 @@ from tests.driver.scripted import LATE, LOST, Script, done, error_response, page
 
 def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
     state = SimpleNamespace(
-        detect_types=0, call_timeout=5.0, check_open=lambda: None, cluster=script
+        detect_types=0,
+        call_timeout=5.0,
+        check_open=lambda: None,
+        cluster=script,
+        open_results=WeakSet(),
     )
     connection = SimpleNamespace(
         row_factory=None,
