@@ -134,8 +134,8 @@ class RemainingRows:
             if not prefetched.ticket.done():
                 # The next cursor ID is still in flight. The stream releases it when it arrives.
                 self._send(Cancel(prefetched.frame.id))
-                return
-            page = prefetched.ticket.result()
+            # Check again, because another thread may have received the page before the Cancel.
+            page = prefetched.ticket.result() if prefetched.ticket.done() else None
             number = page.cursor if type(page) is Page else 0
         if number:
             self._send(Release(number))
@@ -403,7 +403,7 @@ class BaseCursor(Generic[ConnectionT]):
         current = self._connection._transactions.current
         page = yield from remaining.next_page(state.call_timeout, current)
         self._load(decode_rows(page.rows))
-        if remaining.number:
+        if page.cursor:  # Closing the connection in another thread resets `remaining.number`.
             remaining.prefetch(state.call_timeout, current)
         else:
             self._remaining = None

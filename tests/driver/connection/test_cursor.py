@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from weakref import WeakSet
 
 import pytest
@@ -99,6 +100,30 @@ def test_dropping_rows_accounts_for_prefetched_page() -> None:
         last = script.sent[-1].frame
         assert type(last) is expected
         assert prefetched is None or last == f.Release(12)
+
+
+def test_page_that_another_thread_receives_just_before_the_cancel_is_released() -> None:
+    script = Script()
+    cursor = reading(script, [1], cursor=10)
+    script.play(cursor._next_page(), page([2], cursor=11))
+    ticket = cursor._remaining.prefetched.ticket
+
+    def deliver(step: Any) -> None:
+        if type(step.frame) is f.Cancel:
+            ticket.set_result(page([3], cursor=12))
+
+    with patch.object(script, "send", side_effect=deliver) as send:
+        cursor._release_rows()
+    assert send.call_args.args[0].frame == f.Release(12)
+
+
+def test_result_does_not_appear_complete_if_another_thread_closes_the_connection() -> None:
+    script = Script()
+    cursor = reading(script, [1], cursor=10)
+    (result,) = cursor.connection._state.open_results
+    with patch.object(cursor, "_load", side_effect=lambda rows: result.release()):
+        script.play(cursor._next_page(), page([2], cursor=11))
+    assert cursor._has_more_pages
 
 
 def test_row_factory_sees_description() -> None:
