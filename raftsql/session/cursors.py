@@ -31,30 +31,42 @@ class OpenCursors:
     """A client's cursors by number. Each page of a result gets a new number."""
 
     def __init__(self) -> None:
-        self._cursors: dict[int, Cursor] = {}
+        self._cursors: dict[int, tuple[Cursor, int | None]] = {}
+        self._by_fetch: dict[int, int] = {}
+        """The numbers of the cursors, by the ID of the Fetch whose response named them."""
         self._last_number = 0
         self._is_closed = False
 
     def __len__(self) -> int:
         return len(self._cursors)
 
-    def add(self, cursor: Cursor) -> int:
+    def add(self, cursor: Cursor, fetch: int | None = None) -> int:
         """Store a cursor and return its number. If the client has disconnected, close the cursor
         and return 0."""
         if self._is_closed:
             cursor.close()
             return 0
         self._last_number += 1
-        self._cursors[self._last_number] = cursor
+        self._cursors[self._last_number] = cursor, fetch
+        if fetch is not None:
+            self._by_fetch[fetch] = self._last_number
         return self._last_number
 
     def pop(self, number: int) -> Cursor | None:
         """Remove a cursor without closing it."""
-        return self._cursors.pop(number, None)
+        cursor, fetch = self._cursors.pop(number, (None, None))
+        if fetch is not None:
+            self._by_fetch.pop(fetch, None)
+        return cursor
 
     def release(self, number: int) -> None:
         if (cursor := self.pop(number)) is not None:
             cursor.close()
+
+    def release_fetched(self, fetch: int) -> None:
+        """Close the cursor of a canceled Fetch. An idle driver would never read its number."""
+        if fetch in self._by_fetch:
+            self.release(self._by_fetch[fetch])
 
     def close(self) -> None:
         """Close all cursors, including those of reads that are still running."""

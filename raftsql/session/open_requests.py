@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import apsw
 import msgspec
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.limits.quota import QUOTA_EXCEEDED, Quota
 from raftsql.replica.database import Poll, Read, RequestError, TransactionRequest, Write
 from raftsql.session import responses
@@ -131,6 +131,14 @@ class OpenRequests:
         self._polls[number] = (poll, self.quota, self.size)
         self.quota.charge(self.size)
 
+    def add_cursor(self, number: int, cursor: ServerCursor) -> int:
+        """Keep the remaining rows of an open request, and return their cursor number."""
+        request, kind, *_ = self._open.get(number, (None, None))
+        added = self.cursors.add(cursor, fetch=number if kind is Kind.PAGE else None)
+        if request is not None and request.cancelled:
+            self.cursors.release_fetched(number)
+        return added
+
     def untrack(self, number: int) -> None:
         """Remove a request from the open requests without recording an outcome."""
         if (opened := self._open.pop(number, None)) is not None:
@@ -183,6 +191,8 @@ class OpenRequests:
                 cancel_forwarded(frames.Cancel(number))
             else:
                 request.cancelled = True
+        else:
+            self.cursors.release_fetched(number)
 
     def pong(self, pong: frames.Pong, tell_leader: Callable[[frames.Pong], None]) -> None:
         """Record that the client of a request that waits for the write lock is alive."""
@@ -237,7 +247,7 @@ class Responder(msgspec.Struct):
             return
         if page.more is not None:
             page.more.sql = requests.sql_of(self.request)
-        cursor = 0 if page.more is None else requests.cursors.add(page.more)
+        cursor = 0 if page.more is None else requests.add_cursor(self.request, page.more)
         requests.done(self.request, DONE, page.length)
         requests.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),

@@ -334,6 +334,20 @@ def test_cursor_lasts_for_hours_until_it_is_released(harness: StreamHarness) -> 
     assert late.error_code == ErrorCode.CURSOR_CLOSED
 
 
+@pytest.mark.parametrize("has_responded", [False, True])
+def test_canceling_a_fetch_releases_its_result(harness: StreamHarness, has_responded: bool) -> None:
+    page = harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
+    harness.send(Cancel(page.id))  # A late interrupt of the query has no effect.
+    assert harness.stage.io.readers.holds == 1
+    fetch = Fetch(harness.next_id(), page.cursor)
+    if has_responded:
+        assert harness.request(fetch).cursor
+        harness.send(Cancel(fetch.id))
+    else:
+        harness.send(fetch, Cancel(fetch.id))
+    assert (len(harness.stream.cursors), harness.stage.io.readers.holds) == (0, 0)
+
+
 def test_disconnect_closes_cursors_and_transactions(harness: StreamHarness) -> None:
     harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
     harness.execute("SELECT 1", transaction=1, begin=Begin.DEFERRED)
