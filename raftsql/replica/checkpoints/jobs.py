@@ -12,7 +12,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.snapshot import Disk
 from raftsql.replica.checkpoints.compactor import Compactor
 from raftsql.replica.checkpoints.rules import Copied, Restart, Synced, reason_to_wait
-from raftsql.replica.files.writeback import Writeback
+from raftsql.replica.checkpoints.writeback import Writeback
 
 T = TypeVar("T")
 

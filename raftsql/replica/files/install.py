@@ -27,6 +27,7 @@ from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry, Position, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
+from raftsql.replica.checkpoints.writeback import freed_in_background
 from raftsql.replica.condition import Condition, Limitation
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.background_jobs import BackgroundJobs, Checksums
@@ -39,7 +40,6 @@ from raftsql.replica.files.file_store import (
     free,
 )
 from raftsql.replica.files.stores import Stores, open_readers
-from raftsql.replica.files.writeback import freed_in_background
 from raftsql.sql.commands import THROTTLED, Restore, decode_restore, encode
 from raftsql.storage.datadir import DataDir
 from raftsql.util.jobs import spawn
