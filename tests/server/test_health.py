@@ -97,12 +97,13 @@ async def test_compaction_is_overdue_only_after_a_long_write(server: NodeServer)
 async def test_reports_archive_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CHECK_SECONDS", 60)
     responds = asyncio.Event()
+    flags = (*archive_flags(tmp_path), "--verify-interval-seconds", "0")
 
     async def hang(_: object) -> None:
         await responds.wait()
 
     monkeypatch.setattr("raftsql.backup.archiver.Archiver._archive_log", hang)
-    async with running(tmp_path, *archive_flags(tmp_path)) as server:
+    async with running(tmp_path, *flags) as server:
         await wait_until_leader(server)
         await until(lambda: overdue_after(server, 15) == {"archive_log"})
         assert "archive_to" in server.status().problems[0]
