@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -98,8 +99,14 @@ class Cluster(hosts.Hosts):
     def has_exited(self) -> bool:
         return any(process.poll() is not None for process in self.processes.values())
 
+    def check_logs(self) -> None:
+        """Raise DataLost if a node has found its database damaged."""
+        logs = "".join(map(Path.read_text, self.directory.glob("*.log")))
+        if found := re.search(r".*(repair|corrupt).*", logs):
+            raise DataLost(f"a node has needed a repair: {found[0]}\n{self.log_tails()}")
+
     def log_tails(self) -> str:
-        return "\n".join(log.read_text()[-400:] for log in self.directory.glob("*.log"))
+        return "\n".join(log.read_text()[-2000:] for log in self.directory.glob("*.log"))
 
 
 class Inserts(threading.Thread):
@@ -140,8 +147,7 @@ def check(cluster: Cluster, acknowledged: dict[int, int], versions: set[int]) ->
     expected = {number for number, seen in acknowledged.items() if version or not seen}
     if missing := expected - {number for (number,) in cluster.execute("SELECT id FROM small")}:
         raise DataLost(f"{len(missing)} of {len(expected)} acknowledged inserts are missing")
-    if "repair" in (logs := "".join(map(Path.read_text, cluster.directory.glob("*.log")))):
-        raise DataLost(f"a node has needed a repair: {logs[logs.index('repair') - 400 :][:800]}")
+    cluster.check_logs()
     return version
 
 
@@ -189,10 +195,15 @@ def run(cluster: Cluster) -> None:
             f" LIMIT {ROWS}) SELECT 0 AS version, zeroblob({DATABASE_BYTES // ROWS}) FROM n"
         )
         output_of(*PROGRAM, "backup", backup, "--url", cluster.url)
-    for version, stage in enumerate(CHECKPOINT_STAGES, 1):
-        cut_during_checkpoint(cluster, version, stage)
-    for step in "upload", "transfer", "switch":
-        cut_during_restore(cluster, backup, version, step)
+    try:
+        for version, stage in enumerate(CHECKPOINT_STAGES, 1):
+            cut_during_checkpoint(cluster, version, stage)
+        for step in "upload", "transfer", "switch":
+            cut_during_restore(cluster, backup, version, step)
+    except (TimeoutError, RuntimeError, raftsql.Error) as error:
+        cluster.check_logs()  # Damage can make any step fail.
+        error.add_note(cluster.log_tails())
+        raise
 
 
 def main() -> int:
