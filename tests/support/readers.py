@@ -38,6 +38,8 @@ class InProcessWorker:
 
     def send(self, request: Request) -> None:
         if response := self.query_worker.handle(request):
+            # SQLite measures the whole process, so earlier tests would affect the pool.
+            response.memory_bytes = response.cache_bytes = 1 << 20
             self.pool.responded(self, response)
 
     def kill(self) -> None:
