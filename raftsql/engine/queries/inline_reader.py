@@ -26,7 +26,7 @@ from raftsql.engine.queries.reader import (
 )
 from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
-from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
+from raftsql.sql.access import CATALOG_TABLES, Permissions
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Failed, Parameters
 from raftsql.sql.cost import (
@@ -187,11 +187,11 @@ class InlineReader(Reader):
         self._expensive_tables = set(map(ascii_upper, expensive))
         self._checked_texts.clear()
 
-    def _authorize(
-        self, action: int, first: str | None, second: str | None, schema: str | None, by: str | None
+    def _decide(
+        self, action: int, name: str, second: str | None, schema: str | None, by: str | None
     ) -> int:
-        if self._internal or self._is_plain_action(action, first or "", second or ""):
-            return super()._authorize(action, first, second, schema, by)
+        if self._is_plain_action(action, name, second or ""):
+            return super()._decide(action, name, second, schema, by)
         self.detour = f"calls {second}()" if action == apsw.SQLITE_FUNCTION else _COMPLEX
         return apsw.SQLITE_DENY
 
@@ -199,7 +199,5 @@ class InlineReader(Reader):
         if action == apsw.SQLITE_FUNCTION:
             return ascii_upper(function) in PLAIN_FUNCTIONS
         if action == apsw.SQLITE_READ:  # Built-in virtual tables are not in the schema.
-            return (
-                fold_name(table) in self._schema.grant_tables or fold_name(table) in CATALOG_TABLES
-            )
+            return table in self._schema.grant_tables or table in CATALOG_TABLES
         return action == apsw.SQLITE_SELECT

@@ -31,7 +31,7 @@ from raftsql.engine.errors import (
 )
 from raftsql.engine.functions.registry import FunctionHost
 from raftsql.engine.sqlite import connection, system_tables
-from raftsql.engine.sqlite.authorizer import DENY, OK, authorize_query, uses_of
+from raftsql.engine.sqlite.authorizer import DENY, OK, authorize_query, covers_all_columns, uses_of
 from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, ConnectionKind, open_connection
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements import like
@@ -224,6 +224,8 @@ class Reader:
         SQLite may compile such a query again for its parameters, which doesn't affect columns."""
         self._compiled = False
         """Set by the authorizer callback, which SQLite calls whenever it compiles a statement."""
+        self._readable: set[tuple[str | None, ...]] = set()
+        """The tables that the current query was allowed to read, each with its schema and view."""
         self._described = False
         """Whether the cursor's description was read before its first step. APSW caches the
         description, even if that step recompiles the query."""
@@ -406,6 +408,7 @@ class Reader:
         """
         self._text = ""
         self._compiled = self._described = False
+        self._readable.clear()
         cursor: apsw.Cursor | None = None
         page: Page | None = None
         shows_schema = sql not in self._columns_by_text and _may_show_schema(sql)
@@ -484,11 +487,27 @@ class Reader:
     def _authorize(
         self, action: int, first: str | None, second: str | None, schema: str | None, by: str | None
     ) -> int:
+        """Answer SQLite, which asks about each column, but decide only once for each table.
+
+        That matters even for cached statements: SQLite compiles many queries again for each set of
+        parameters, such as those with `WHERE x = ? ORDER BY y`.
+        """
         if self._internal:
             return OK
         self._compiled = True
+        self._pragma = fold_name(first or "") if action == apsw.SQLITE_PRAGMA else ""
+        is_read = action == apsw.SQLITE_READ
+        if is_read and (first, schema, by) in self._readable:
+            return OK
         name = fold_name(first or "")
-        self._pragma = name if action == apsw.SQLITE_PRAGMA else ""
+        verdict = self._decide(action, name, second, schema, by)
+        if is_read and verdict == OK and covers_all_columns(name, schema):
+            self._readable.add((first, schema, by))
+        return verdict
+
+    def _decide(
+        self, action: int, name: str, second: str | None, schema: str | None, by: str | None
+    ) -> int:
         if self._permissions is not None and not self._text:
             uses = uses_of(action, name, second)
             if by is not None:

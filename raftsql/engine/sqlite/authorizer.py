@@ -327,6 +327,11 @@ def authorize_query(action: int, name: str, second: str | None, schema: str | No
     return DENY if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH) else OK
 
 
+def covers_all_columns(name: str, schema: str | None) -> bool:
+    """Return whether `authorize_query` has one verdict for all columns of a table."""
+    return schema == "main" and name != "pragma_database_list"
+
+
 def _write_rejection(action: int, name: str, second: str | None, schema: str | None) -> str | None:
     if action in _TEMPORARY or (action in _ROW_CHANGES and schema == "temp"):
         return "temporary tables, views and triggers are not replicated"
