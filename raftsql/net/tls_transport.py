@@ -51,14 +51,15 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         if not (self._is_established or self._handshake()):
             return
         records: list[bytes] = []
-        is_open = False
+        is_open = True
         try:
-            while record := self._tls.read(RECORD_BYTES):
-                records.append(record)
-        except ssl.SSLWantReadError:
-            is_open = True
-        except ssl.SSLError:
-            pass
+            while is_open and self._incoming.pending:  # Each call consumes one whole record.
+                if record := self._tls.read(RECORD_BYTES):
+                    records.append(record)
+                else:
+                    is_open = False
+        except ssl.SSLError as error:
+            is_open = isinstance(error, ssl.SSLWantReadError)
         self._flush()
         if records:
             self._protocol.data_received(b"".join(records))
