@@ -156,7 +156,11 @@ class Connection(Database.Connection):
 class Cursor(Database.Cursor):
     """A cursor that accepts Django's placeholders, `%s` and `%(name)s`."""
 
-    convert_query = sqlite.SQLiteCursorWrapper.convert_query
+    def convert_query(self, query: str, *, param_names: list[str] | None = None) -> str:
+        """Convert like Django's cursor, whose regular expression is slow on long SQL."""
+        if param_names is None and "%%" not in query:
+            return query.replace("%s", "?")
+        return str(sqlite.SQLiteCursorWrapper.convert_query(self, query, param_names=param_names))
 
     def execute(self, query: str, params: Any = None) -> Cursor:  # type: ignore[override]
         if isinstance(params, (list, tuple)):
