@@ -19,7 +19,7 @@ storage:
 # Kubernetes kills the whole container at its memory limit. Each database can use its node's memory,
 # plus (max_read_workers + 1) * max_read_memory_bytes, so the default covers one database.
 resources:
-  requests: {cpu: 500m, memory: 256Mi}
+  requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 4Gi}
 
 # Any setting from docs/reference/configuration.md, except those that the chart sets itself.
