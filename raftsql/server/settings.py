@@ -258,7 +258,8 @@ class ServeSettings:
     max_read_memory_bytes: int = _setting(
         1 << 30,
         quantity(units.BYTES, minimum=64 << 20),
-        "Maximum memory of one read worker process. SQLite may use half of it",
+        "Maximum memory of one busy read worker, and of all idle ones together. A query may use"
+        " half of it",
     )
     heartbeat_interval_ms: int = _setting(75, MS, "Heartbeat interval")
     election_timeout_ms: int = _setting(
