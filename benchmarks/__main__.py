@@ -39,6 +39,7 @@ def steps(shrink: int, prefixes: tuple[str, ...] = ("",)) -> dict[str, Callable[
     events = [event for event in EVENTS if event.name.startswith(prefixes)]
     misbehaviors = [event for event in DIFFICULT_EVENTS if event.name.startswith(prefixes)]
     comparisons = *plan.comparisons(shrink), *plan.dqlite_comparisons(shrink)
+    comparisons += plan.orm_reads(shrink), plan.orm_page(shrink), *plan.orm_classes(shrink)
 
     def scale_clients(runner: Runner) -> None:
         runner.stop_clusters()

@@ -10,7 +10,7 @@ from benchmarks.results import CONCURRENT, ETCD, LOCAL, POSTGRESQL, RAFTSQL, RQL
 from benchmarks.systems.base import Table
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.checkout import Checkout
-from benchmarks.workloads.page import Page
+from benchmarks.workloads.orm import DJANGO_CLASSES, SQLALCHEMY_CLASSES, Page, StatementClass
 from benchmarks.workloads.records import BulkLoad, Insert, ReadUpdate, Ycsb
 from benchmarks.workloads.tpcc import TpcC
 from benchmarks.workloads.transactions import Order, SlowClient, TpcB
@@ -32,6 +32,7 @@ CLUSTER_SIZES = {
 DATABASE_SIZES_MB = (5, 50, 500)
 LARGE_MB = 5000
 DATABASES = 16
+PEOPLE = 5000
 BIG_TABLE, BIG_RECORD_BYTES = Table("big", fields=1), 1000
 
 
@@ -44,8 +45,10 @@ class Scenario:
     processes: int = 1
     tasks: int = 0
     """The number of asyncio clients in each process, or 0 for one blocking client."""
-    time_factor: int = 1
+    time_factor: float = 1
     """The factor by which to lengthen each turn, which must be much longer than one operation."""
+    networks: Sequence[str] = ()
+    """The networks on which to measure, if not all."""
 
 
 def comparisons(shrink: int = 1) -> list[Scenario]:
@@ -74,7 +77,6 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         ycsb("B", 0.95),
         ycsb("C", 1.0),
         Scenario("bulk-load", "Bulk load, 1 client", BulkLoad(), REPLICATED),
-        Scenario("django", "Django page, 1 client", Page(), (RAFTSQL, LOCAL, POSTGRESQL, SQLITE)),
         Scenario("django-checkout", "Django checkout, 4 processes", checkout,
                  (results.LOGIN, results.LOGIN_CONCURRENT, POSTGRESQL), 4),
         Scenario("tpc-b", "TPC-B (derived), 16 processes", tpc_b, TRANSACTIONAL, 16),
@@ -83,6 +85,37 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         Scenario("slow-client", "Inserts beside a slow transaction, 4 processes", SlowClient(),
                  TRANSACTIONAL, processes=5),
     ]  # fmt: skip
+
+
+def orm_page(shrink: int = 1) -> Scenario:
+    """Return the Django page with the settings that the guide recommends."""
+    page = Page(PEOPLE // shrink, is_atomic=True)
+    return Scenario("orm-page", "Django page", page, (results.LOGIN, POSTGRESQL, SQLITE), 2)
+
+
+def orm_reads(shrink: int = 1) -> Scenario:
+    """Return the same page without a transaction, so that its reads can leave the leader."""
+    page = Page(PEOPLE // shrink, is_atomic=False)
+    systems = RAFTSQL, results.SPREAD, LOCAL
+    return Scenario(
+        "orm-reads", "Read-only page", page, systems, 2, time_factor=2, networks=[results.LOOPBACK]
+    )
+
+
+def orm_classes(shrink: int = 1) -> list[Scenario]:
+    """Return the classes of statements. Only their latency is reported, so turns can be short."""
+    return [
+        Scenario(
+            f"orm-{name.replace('_', '-')}",
+            title,
+            StatementClass(PEOPLE // shrink, name),
+            (results.LOGIN, POSTGRESQL),
+            processes=2,
+            time_factor=0.2,
+            networks=[results.LOOPBACK],
+        )
+        for name, title in (DJANGO_CLASSES | SQLALCHEMY_CLASSES).items()
+    ]
 
 
 def dqlite_comparisons(shrink: int = 1) -> list[Scenario]:

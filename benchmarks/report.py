@@ -19,6 +19,7 @@ from benchmarks.difficult import events as difficult_events
 from benchmarks.results import (
     CONCURRENT,
     DELAYED,
+    LOCAL,
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
@@ -28,9 +29,11 @@ from benchmarks.results import (
     ROOT,
     RQLITE,
     RQLITE_RAW,
+    SPREAD,
     Cell,
     Results,
 )
+from benchmarks.workloads.orm import PAGE_QUERIES
 
 PAGES = [
     "README.md",
@@ -148,6 +151,12 @@ def _rows(
 def summary(results: Results) -> str:
     """Return the README's comparisons. They must include workloads in which raftsql loses."""
     parts = []
+    if _cells(results, plan.orm_page().name):
+        parts += [
+            f"Median time of a Django page with {PAGE_QUERIES} queries, including Django's own "
+            "work, while another client writes:",
+            django_page(results),
+        ]
     if rows := _rows(results, PATRONI_TITLES, LOOPBACK, plan.WITH_PATRONI):
         parts += [
             "Median pause of writes when the leader changes. Patroni manages PostgreSQL, with its "
@@ -180,6 +189,49 @@ def _rqlite_leads(results: Results) -> str:
     date = _runs(results, leads)[-1].split()[0]
     workloads = " and ".join(leads.values())
     return f"In a separate run on {date}, rqlite was faster than raftsql in {workloads}."
+
+
+def _latencies(results: Results, scenario: plan.Scenario, network: str) -> list[str]:
+    """Return each system's median latency, and the first one divided by the second."""
+    cells = [results.find(scenario.name, network, system) for system in scenario.systems]
+    ours, theirs, *_ = (cell and cell.p50_ms for cell in cells)
+    figures = ["failed" if cell and cell.error else number(cell and cell.p50_ms) for cell in cells]
+    return [*figures, f"{ours / theirs:.2f}" if ours and theirs else ""]
+
+
+def django_page(results: Results) -> str:
+    rows = [
+        [network, *figures]
+        for network in NETWORKS
+        if any(figures := _latencies(results, plan.orm_page(), network))
+    ]
+    times = ["raftsql (ms)", "PostgreSQL (ms)", "Plain SQLite (ms)"]
+    return table(["Network", *times, "raftsql / PostgreSQL"], rows)
+
+
+def statement_classes(results: Results) -> str:
+    rows = [
+        [scenario.title, *figures]
+        for scenario in plan.orm_classes()
+        if any(figures := _latencies(results, scenario, LOOPBACK))
+    ]
+    return table(["Operation", "raftsql (ms)", "PostgreSQL (ms)", "raftsql / PostgreSQL"], rows)
+
+
+def read_capacity(results: Results) -> str:
+    """Return what a read-only page costs the busiest event loop, wherever its reads run."""
+    titles = {RAFTSQL: "On the leader", SPREAD: "Spread over three nodes", LOCAL: "Local"}
+    cells = {cell.system: cell for cell in _cells(results, plan.orm_reads().name)}
+    baseline = cells[RAFTSQL].loop_ms if RAFTSQL in cells else None
+    rows = []
+    for system, cell in cells.items():
+        figures = ["failed", "", "", ""]
+        if cell.loop_ms and baseline:
+            figures = [number(cell.p50_ms), number(cell.loop_ms)]
+            figures += [f"{cell.loop_ms / baseline:.2f}", number(round(1000 / cell.loop_ms, -1))]
+        rows.append([titles[system], *figures])
+    header = ["Reads", "Page (ms)", "Busiest event loop (CPU ms per page)", "Relative"]
+    return table([*header, "Estimated limit (pages/s)"], rows)
 
 
 def patroni(results: Results) -> str:
@@ -452,6 +504,7 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, transactions, large, details, runs)},
     **{f.__name__: f for f in (databases, isolation, difficult, patroni, dqlite)},
     **{f.__name__: f for f in (availability, exceptions, migrations, disruptions)},
+    **{f.__name__: f for f in (django_page, statement_classes, read_capacity)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 

@@ -23,6 +23,7 @@ LOCAL = "raftsql, local reads"
 LOGIN = "raftsql, with a login"
 LOGIN_CONCURRENT = "raftsql, CONCURRENT, with a login"
 QUORUM = "raftsql, quorum reads"
+SPREAD = "raftsql, spread reads"
 RQLITE = "rqlite"
 RQLITE_WEAK = "rqlite, weak reads"
 RQLITE_RAW = "rqlite, minimal client"
@@ -66,6 +67,8 @@ class Cell(msgspec.Struct, omit_defaults=True):
     max_ms: float | None = None
     round_trip_ms: float | None = None
     """The median round trip of the network during the turns."""
+    loop_ms: float | None = None
+    """The CPU time of the busiest event loop per operation, as the median of the turns."""
     retried: float = 0.0
     """The fraction of operations that were retried, or that a local replica could not serve."""
     elections: int | None = None

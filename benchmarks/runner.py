@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from operator import sub
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ class Tally:
     cell: Cell
     latencies: list[float] = field(default_factory=list)
     round_trips: list[float] = field(default_factory=list)
+    loop_seconds: list[float] = field(default_factory=list)
     acknowledged: int = 0
     retried: int = 0
 
@@ -44,6 +46,8 @@ class Tally:
             self.cell.set_latencies(self.latencies)
             self.cell.round_trip_ms = round(statistics.median(self.round_trips) * 1000, 3)
             self.cell.retried = round(self.retried / self.acknowledged, 4)
+            if self.loop_seconds:
+                self.cell.loop_ms = round(statistics.median(self.loop_seconds) * 1000, 3)
         return self.cell
 
 
@@ -110,7 +114,9 @@ class Runner:
         def turn(system: System, tally: Tally) -> None:
             self._take_turn(scenario, system, tally)
 
-        self.alternate(scenario.name, scenario.systems, set_up or load, turn)
+        self.alternate(
+            scenario.name, scenario.systems, set_up or load, turn, networks=scenario.networks
+        )
         with suppress(WorkerFailed):  # The pool has already replaced its processes.
             self._pool.disconnect()
 
@@ -180,7 +186,8 @@ class Runner:
     def _take_turn(self, scenario: Scenario, system: System, tally: Tally) -> None:
         workload, processes = scenario.workload, scenario.processes
         seconds = self.seconds * scenario.time_factor
-        endpoint = self.cluster(system).endpoint()
+        cluster = self.cluster(system)
+        endpoint = cluster.endpoint()
         tally.cell.client = (system.async_client if scenario.tasks else system.client).library
         tally.cell.unit = workload.unit
         with closing(system.connect(endpoint)) as client:
@@ -188,13 +195,18 @@ class Runner:
             self._pool.send(processes, "prepare", Job(system, endpoint, workload, scenario.tasks))
             self._pool.receive(processes)
             wait_until_idle(self.seconds * SETTLE_FRACTION)
+            loops_before = cluster.loop_seconds()
             start = time.monotonic() + seconds * WARM_UP_FRACTION
             self._pool.send(processes, "run", Sample(start, start + seconds))
             tally.round_trips += network.round_trips(start + seconds - time.monotonic())
             samples: list[Sample] = self._pool.receive(processes)
+            loops = list(map(sub, cluster.loop_seconds(), loops_before))
             workload.check(client, rows_before, sum(sample.acknowledged for sample in samples))
+        measured = samples[workload.background_clients :]
+        if loops and (acknowledged := sum(sample.acknowledged for sample in measured)):
+            tally.loop_seconds.append(max(loops) / acknowledged)
         operations = 0
-        for sample in samples[workload.background_clients :]:
+        for sample in measured:
             operations += sample.completed
             tally.latencies += sample.latencies
             tally.retried += sample.retried

@@ -126,6 +126,10 @@ class Cluster(ABC):
         others = [port for port in self.ports if port != leader]
         return Endpoint((leader, *others), self.data(len(self.ports) - 1))
 
+    def loop_seconds(self) -> list[float]:
+        """Return the CPU time of each node's event loop, if one thread handles all requests."""
+        return []
+
     def crash(self, node: int) -> None:
         self.processes[node].kill()
         self.processes[node].wait()
@@ -201,6 +205,10 @@ class Client(ABC):
 
     def django_settings(self) -> dict[str, Any]:
         """Return the entry of Django's DATABASES setting for the same database."""
+        raise NotImplementedError
+
+    def sqlalchemy_url(self) -> str:
+        """Return SQLAlchemy's URL for the same database."""
         raise NotImplementedError
 
     def create(self, table: Table) -> None:

@@ -116,6 +116,9 @@ class Client(base.Client):
         return {"ENGINE": engine, "NAME": "postgres", "USER": "bench", "HOST": HOST,
                 "PORT": self._port}  # fmt: skip
 
+    def sqlalchemy_url(self) -> str:
+        return f"postgresql+psycopg://bench@{HOST}:{self._port}/postgres"
+
 
 class AsyncClient(base.AsyncClient):
     library = f"{Client.library}, asyncio"

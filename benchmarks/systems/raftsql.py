@@ -61,6 +61,10 @@ class Cluster(base.Cluster):
                 return port if all(each["ready"] for each in statuses.values()) else None
         return None
 
+    def loop_seconds(self) -> list[float]:
+        paths = [Path(f"/proc/{process.pid}/schedstat") for process in self.processes.values()]
+        return [int(path.read_text().split()[0]) / 1e9 for path in paths]
+
     def switch_over(self, leader: int) -> None:
         AdminClient(parse(url_of(self.ports[leader], user=self.admin))).transfer(0)
 
@@ -91,6 +95,7 @@ class Client(base.Client):
         self, endpoint: Endpoint, database: str = "", user: str = "", **options: Any
     ) -> None:
         self._url, self._options = url_of(*endpoint.ports, user=user) + database, options
+        self._leader_url = url_of(endpoint.ports[0], user=user) + database
         self.connection = raftsql.connect(self._url, autocommit=True, **options)
 
     def close(self) -> None:
@@ -120,6 +125,9 @@ class Client(base.Client):
 
     def django_settings(self) -> dict[str, Any]:
         return {"ENGINE": "raftsql.django", "NAME": self._url, "OPTIONS": self._options}
+
+    def sqlalchemy_url(self) -> str:
+        return self._leader_url
 
 
 class LocalClient(Client):
@@ -158,6 +166,7 @@ SYSTEMS = [
     System(results.RAFTSQL, Cluster, Client, AsyncClient),
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
     System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
+    System(results.SPREAD, Cluster, Client, options={"load_balance_hosts": "random"}),
     System(results.LOGIN, LoginCluster, Client, options={"user": "app"}),
     System(
         results.LOGIN_CONCURRENT,

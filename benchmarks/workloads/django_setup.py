@@ -13,7 +13,9 @@ from django.db.utils import ConnectionHandler
 from benchmarks.systems.base import Client
 
 settings.configure(
-    ROOT_URLCONF="benchmarks.workloads.blog",
+    ROOT_URLCONF="benchmarks.workloads.orm.page",
+    TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates"}],
+    TIME_ZONE="UTC",
     ALLOWED_HOSTS=["*"],
     DEBUG_PROPAGATE_EXCEPTIONS=True,
     DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",

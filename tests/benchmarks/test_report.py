@@ -21,6 +21,7 @@ from benchmarks.results import (
     ROOT,
     RQLITE,
     RQLITE_RAW,
+    SPREAD,
     Cell,
     Disruption,
     Results,
@@ -94,6 +95,25 @@ def test_difficult_clients_table_shows_endless_pause_and_failed_requests() -> No
     table = report.difficult(Results(RUNS, [seen]))
     for row in "| over 20 | n/a |", "| no | n/a |", "| 7 | n/a |", "| 1 | n/a |":
         assert row in table
+
+
+def test_statement_classes_show_losses_and_failures() -> None:
+    cells = [
+        Cell("orm-scan", LOOPBACK, LOGIN, "today", p50_ms=30),
+        Cell("orm-scan", LOOPBACK, POSTGRESQL, "today", p50_ms=2),
+        Cell("orm-save", LOOPBACK, LOGIN, "today", error="timeout"),
+    ]
+    *_, scan, save = report.statement_classes(Results(RUNS, cells)).splitlines()
+    assert scan.endswith("| 30 | 2 | 15.00 |")
+    assert "failed" in save
+
+
+def test_read_capacity_is_relative_to_reads_on_the_leader() -> None:
+    cells = [
+        Cell("orm-reads", LOOPBACK, system, "today", p50_ms=50, loop_ms=loop_ms)
+        for system, loop_ms in ((RAFTSQL, 10), (SPREAD, 4))
+    ]
+    assert report.read_capacity(Results(RUNS, cells)).endswith("| 4 | 0.40 | 250 |")
 
 
 def test_rerun_replaces_only_its_own_cells() -> None:

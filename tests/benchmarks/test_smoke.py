@@ -16,10 +16,11 @@ from benchmarks.results import CONCURRENT, LOGIN, LOGIN_CONCURRENT, LOOPBACK, RA
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
 
 
+@pytest.mark.timeout(600)
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--no-delay"]
-    command += ["--only", "insert-tasks", "tpc-c", "django", "patroni"]
+    command += ["--only", "insert-tasks", "tpc-c", "django", "orm", "patroni"]
     command += [f"--directory={tmp_path}", f"--output={output}"]
     with subprocess.Popen(command, cwd=ROOT) as process:
         try:
@@ -33,6 +34,8 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     assert results.median("django-checkout", LOOPBACK, LOGIN_CONCURRENT) is not None
     assert results.median(plan.CRASH, LOOPBACK, RAFTSQL) is not None
     assert results.median(plan.SWITCHOVER, LOOPBACK, RAFTSQL) is not None
+    assert "failed" not in report.read_capacity(results)
+    assert all(each.title in report.statement_classes(results) for each in plan.orm_classes())
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
     assert list(tmp_path.iterdir()) == [output]
