@@ -144,6 +144,8 @@ class Runner:
         The networks and the number of turns default to those of the run.
         """
         systems = [self.systems[each] for each in system_names if each in self.systems]
+        if not systems:
+            return
         self.stop_clusters(keep=[system.cluster for system in systems])
         errors = {}
         for system in systems:
