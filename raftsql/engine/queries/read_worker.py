@@ -33,6 +33,7 @@ from raftsql.engine.queries.reader import (
     ReadBusy,
     ReadCancelled,
     Reader,
+    cursor_of,
     internal_failure,
 )
 from raftsql.engine.queries.stored_rows import StorableCursor
@@ -54,6 +55,9 @@ SMALL_CACHE_BYTES: Final = 2 << 20
 CACHES_PER_QUERY: Final = 4
 """The memory that a query may take with a large cache, in multiples of the cache's size. Each of
 its sorts may take as much as the cache."""
+
+CACHES_PER_RESULT: Final = 1.25
+"""The same limit for an open result, without cached pages. The node leaves room for one sort."""
 
 MAX_STATEMENT_BYTES: Final = 8 << 20
 """Maximum memory of the prepared statements that a connection keeps for its next read view."""
@@ -314,7 +318,7 @@ class QueryWorker:
             outcome = internal_failure(error)
         self._release_if_unused(request.view)
         view, is_usable = self.views.get(request.view), not is_out_of_memory(outcome)
-        held = apsw.memory_used() - (self._latest.cached_bytes() if self._latest else 0)
+        held = self._held_bytes()
         cached = apsw.memory_high_water() - held
         if view is None or view.position is None:
             return Response(outcome, ORIGIN, view is not None, is_usable, held, cached)
@@ -356,15 +360,31 @@ class QueryWorker:
     def _first_page(self, view: _View, query: Query) -> Page | Failed:
         """Run a query. If it needs much memory, start again with a small cache and small sorts."""
         if query.cache_size_bytes > SMALL_CACHE_BYTES:
-            limit = apsw.memory_used() + CACHES_PER_QUERY * query.cache_size_bytes
-            view.resize_cache(query.cache_size_bytes)
-            try:
-                return _run(view, query, lambda: self._interrupted() or apsw.memory_used() > limit)
-            except ReadCancelled:
-                if self._interrupted() or not view.reader.connection.in_transaction:
-                    raise
+            page = self._try_large_cache(view, query)
+            if page is not None:
+                return page
         view.resize_cache(SMALL_CACHE_BYTES)
         return _run(view, query, self._interrupted)
+
+    def _try_large_cache(self, view: _View, query: Query) -> Page | Failed | None:
+        """Run a query. Return None if it, or its open result, takes too much memory."""
+        limit = apsw.memory_used() + CACHES_PER_QUERY * query.cache_size_bytes
+        max_held = self._held_bytes() + CACHES_PER_RESULT * query.cache_size_bytes
+        view.resize_cache(query.cache_size_bytes)
+        try:
+            page = _run(view, query, lambda: self._interrupted() or apsw.memory_used() > limit)
+        except ReadCancelled:
+            if self._interrupted() or not view.reader.connection.in_transaction:
+                raise
+            return None
+        if (cursor := cursor_of(page)) is not None and self._held_bytes() > max_held:
+            cursor.close()
+            return None
+        return page
+
+    def _held_bytes(self) -> int:
+        """Return SQLite's memory without the cached pages."""
+        return apsw.memory_used() - (self._latest.cached_bytes() if self._latest else 0)
 
     def _outcome(self, view: _View, page: Page | Failed, number: int) -> Rows | Failed:
         """Convert `page` to a response. If more rows remain, keep the cursor under `number`."""

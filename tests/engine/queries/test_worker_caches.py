@@ -79,6 +79,12 @@ def test_large_cache_does_not_make_many_sorts_fail(worker: QueryWorker) -> None:
         apsw.hard_heap_limit(0)
 
 
+def test_open_result_keeps_at_most_one_large_sort(worker: QueryWorker) -> None:
+    before = read(worker, "SELECT 1").memory_bytes
+    two_sorts = "SELECT body, sum(depth) FROM page GROUP BY depth ORDER BY 2"
+    assert read(worker, two_sorts, cache_mb=6).memory_bytes - before < 9 << 20
+
+
 def test_statements_are_kept_up_to_a_size(
     worker: QueryWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
