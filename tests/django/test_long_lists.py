@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from decimal import Decimal
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID
 
 import apsw
@@ -17,6 +18,7 @@ from tests.django.models import Account, Owner, create
 
 from django import VERSION  # isort: skip
 from django.db import IntegrityError, NotSupportedError, models, transaction  # isort: skip
+from django.db import connection as default_database  # isort: skip
 from django.test.utils import CaptureQueriesContext  # isort: skip
 
 VALUES: list[Any] = [None, True, 0, 7, 2**53, -(2**63), 0.1, 7.0, b"a"]
@@ -120,13 +122,17 @@ def test_inserts_have_larger_batches_than_updates(database: Any, items: list[Ite
     assert dict(Item.objects.values_list("pk", "name")) == {item.pk: item.name for item in items}
 
 
-@pytest.mark.e2e
 @pytest.mark.skipif(VERSION >= (6,), reason="Django's own batches are large")
-def test_large_objects_keep_small_batches(database: Any, items: list[Item]) -> None:
-    name = "x" * (batches.MAX_INSERT_BYTES // 100)
-    for item in items:
-        item.name = name
-    assert database.ops.bulk_batch_size(Item._meta.fields, items) == 999 // 4
+def test_large_objects_keep_small_batches() -> None:
+    items = [Item(name="x" * (batches.MAX_INSERT_BYTES // 100))] * 1_000
+    assert default_database.ops.bulk_batch_size(Item._meta.fields, items) == 999 // 4
+
+
+def test_batch_size_ignores_related_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Owner, "__str__", Mock(side_effect=AssertionError("may run a query")))
+    item = Item()
+    item.prefetched_owners = [Owner()]
+    assert default_database.ops.bulk_batch_size(Item._meta.fields, [item] * 1_000) >= 500
 
 
 @pytest.mark.e2e

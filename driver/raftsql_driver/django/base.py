@@ -201,6 +201,11 @@ class SQLCompiler(compiler.SQLCompiler):
         return super().as_sql(*args, **kwargs)
 
 
+def _loaded_values(obj: Any) -> list[Any]:
+    """Return the values of an object's fields, without loading deferred ones."""
+    return [vars(obj).get(field.attname) for field in obj._meta.concrete_fields]
+
+
 class DatabaseOperations(SQLiteOperations):
     """Generates SQL for the nodes' SQLite version instead of the local sqlite3 module's."""
 
@@ -217,7 +222,7 @@ class DatabaseOperations(SQLiteOperations):
             return max(1, min(inherited, _MAX_UPDATE_VALUES // len(fields)))
         if VERSION >= (6,) or inherited >= min(len(objs), _BATCH_ROWS):
             return inherited
-        fitting = rows_per_insert(vars(obj).values() for obj in objs)
+        fitting = rows_per_insert(map(_loaded_values, objs))
         return max(inherited, min(fitting, _BATCH_ROWS, MAX_INSERT_PARAMETERS // len(fields)))
 
     def _quote_params_for_last_executed_query(self, params: Any) -> tuple[str, ...]:
