@@ -201,6 +201,19 @@ def _barrier_keeps_bookmark() -> None:
     _replace(Executor, "read_barrier", read_barrier)
 
 
+def _spread_read_skips_bookmark() -> None:
+    from raftsql.replica.requests import PendingReads, Read
+
+    original = PendingReads.take
+
+    def take(self: PendingReads, read: Read) -> None:
+        if read.wait_deadline_ms:
+            read.token = 0
+        original(self, read)
+
+    _replace(PendingReads, "take", take)
+
+
 BUGS: Final = {
     "journal-skips-sync": InjectedBug(
         Evidence.LOST_WRITE,
@@ -320,6 +333,16 @@ BUGS: Final = {
         Evidence.OLDER_THAN_BARRIER,
         "a read barrier doesn't advance the connection's bookmark",
         _barrier_keeps_bookmark, ("local-reads",), (), in_driver=True,
+    ),
+    "spread-read-skips-bookmark": InjectedBug(
+        Evidence.OLDER_THAN_SESSION,
+        "a node serves a spread read without waiting for its bookmark",
+        _spread_read_skips_bookmark, ("spread-reads",), ("slow disk", "isolate"),
+    ),
+    "spread-read-misses-barrier": InjectedBug(
+        Evidence.OLDER_THAN_BARRIER,
+        "a read barrier moves a connection to another node without advancing its bookmark",
+        _barrier_keeps_bookmark, ("spread-reads",), ("slow disk", "isolate"), in_driver=True,
     ),
 }  # fmt: skip
 

@@ -332,7 +332,7 @@ def beyond_drift_bound(
     seed: int, seconds: float, network: Network, workloads: Sequence[str] = (), databases: int = 1
 ) -> Run:
     """Return a run that checks `quorum` reads while clocks drift more than the lease allows."""
-    levels = dict.fromkeys(("registers", "lists", "sets"), "quorum")
+    levels = dict.fromkeys(("registers", "lists", "sets", "spread-reads"), "quorum")
     faults = ("stalled leader clock", "pause", "isolate", "transfer")
     workloads = workloads or list(levels)
     return Run(

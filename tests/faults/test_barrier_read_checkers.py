@@ -1,4 +1,4 @@
-"""Tests of the checkers for local reads, with handwritten histories."""
+"""Tests of the checkers for local reads and spread reads, with handwritten histories."""
 
 from __future__ import annotations
 
@@ -7,7 +7,13 @@ from dataclasses import replace
 import pytest
 
 from tests.driver.exactly_once.ledger import CommitStatus
-from tests.faults.checkers.local_reads import LOCAL, MIN_LOCAL_READS, check, coverage
+from tests.faults.checkers.barrier_reads import (
+    LOCAL,
+    MIN_LOCAL_READS,
+    check,
+    local_coverage,
+    spread_coverage,
+)
 from tests.faults.history import NEVER_ENDED, Operation
 
 READER, OTHER = 1, 2
@@ -97,9 +103,17 @@ GAPS = {
 
 
 def test_complete_history_has_no_coverage_gap() -> None:
-    assert coverage([RESTORE, BARRIER, *READS, REMOTE], [3]) == []
+    assert local_coverage([RESTORE, BARRIER, *READS, REMOTE], [3]) == []
 
 
 @pytest.mark.parametrize("name", GAPS)
 def test_reports_coverage_gap(name: str) -> None:
-    assert len(coverage(*GAPS[name])) == 1
+    assert len(local_coverage(*GAPS[name])) == 1
+
+
+@pytest.mark.parametrize(("reads_per_node", "is_covered"), [(50, True), (500, False)])
+def test_reads_that_move_only_at_failovers_are_not_spread(
+    reads_per_node: int, is_covered: bool
+) -> None:
+    reads = [replace(read(n, 0), node=str(n // reads_per_node % 3)) for n in range(1500)]
+    assert (spread_coverage(reads) == []) == is_covered

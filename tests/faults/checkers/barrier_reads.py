@@ -1,4 +1,4 @@
-"""Checkers for the history of the local-reads workload.
+"""Checkers for the histories of the local-reads and spread-reads workloads.
 
 The database holds one counter, which is stored in several rows and only increases. The result of a
 `write` or a `restore` is the counter's new value. The result of a `read` is the list of the
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from math import inf
 from typing import Final
 
@@ -22,6 +22,8 @@ MIN_LOCAL_READS: Final = 10
 """Minimum number of local reads of each client that reads."""
 MIN_LOCAL_FRACTION: Final = 0.1
 """Minimum fraction of each client's successful reads that must be local."""
+MAX_READS_PER_CHANGE: Final = 200
+"""Maximum mean number of consecutive spread reads on one node. Faults often leave only one."""
 
 
 def check(operations: Iterable[Operation], margin: float = 0.0) -> list[Violation]:
@@ -102,7 +104,16 @@ def _staleness(done: list[Operation], changes: _Changes, margin: float) -> Itera
             )
 
 
-def coverage(operations: Sequence[Operation], installs: Sequence[float]) -> list[CoverageGap]:
+def spread_coverage(operations: Sequence[Operation]) -> list[CoverageGap]:
+    """Check that the reads were spread, because reads on one node would pass `check` too."""
+    nodes = [op.node for op in operations if op.done and op.name == "read"]
+    changes = sum(before != after for before, after in pairwise(nodes))
+    if changes < len(nodes) // MAX_READS_PER_CHANGE:
+        return [CoverageGap(f"the node changed only {changes} times in {len(nodes)} reads")]
+    return []
+
+
+def local_coverage(operations: Sequence[Operation], installs: Sequence[float]) -> list[CoverageGap]:
     """Check that a history exercises local reads enough for `check` to be meaningful.
 
     `installs` contains the times at which the local node installed a snapshot.
