@@ -173,6 +173,7 @@ class StatementStatistics(TypedDict):
     scans: list[str]
     slow_path_calls: int
     slow_path_reason: str | None
+    unanalyzed_tables: list[str]
 
 
 class MissingNode(TypedDict):

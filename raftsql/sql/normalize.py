@@ -132,10 +132,13 @@ def hide_quoted_strings(normalized: str, names: Container[str]) -> str:
 
 
 def with_null_parameters(sql: str) -> str:
-    """Replace the parameters of a statement with NULL, so that EXPLAIN needs no values."""
+    """Replace the parameters of a statement with NULL, so that EXPLAIN needs no values.
+
+    BLOB literals are replaced too, because EXPLAIN returns them as text, which may be invalid.
+    """
     result, end = "", 0
     for kind, key, start, token_end in iter_tokens(sql):
-        if kind is TokenKind.VARIABLE:
+        if kind in (TokenKind.VARIABLE, TokenKind.BLOB):
             result += f"{sql[end:start]} NULL "
         elif (kind, key) == (WORD, "VALUES"):  # The token may include rows.
             rows = start + len(key)

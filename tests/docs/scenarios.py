@@ -342,9 +342,9 @@ def slow_page(session: Session) -> None:
     with closing(raftsql.connect(url, autocommit=True)) as connection:
         connection.executescript(
             "CREATE TABLE customer(id INTEGER PRIMARY KEY, name);"
-            "CREATE TABLE invoice(id INTEGER PRIMARY KEY, reference);"
+            "CREATE TABLE invoice(id INTEGER PRIMARY KEY, reference, status, created);"
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
-            " INSERT INTO invoice SELECT i, 'R' || i FROM n"
+            " INSERT INTO invoice(id, reference) SELECT i, 'R' || i FROM n"
         )
 
     def use_page(_: Session, line: str) -> None:

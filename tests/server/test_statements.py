@@ -67,6 +67,31 @@ def test_sums_statements_over_nodes_and_marks_scans(nodes: AdminCluster) -> None
         assert not any(statement["scans"] for statement in statements(nodes).values())
 
 
+def test_names_tables_of_slow_query_until_they_are_analyzed(nodes: AdminCluster) -> None:
+    def unanalyzed() -> list[list[str]]:
+        return [tables for s in statements(nodes).values() if (tables := s["unanalyzed_tables"])]
+
+    with closing(nodes.connect()) as connection:
+        connection.executescript(f"""
+            CREATE TABLE "a b" AS {ENDLESS} SELECT i, 'padding' AS p FROM n LIMIT 1000;
+            CREATE INDEX covering ON "a b"(i);
+            CREATE TABLE viewed AS SELECT i FROM "a b";
+            CREATE VIEW v AS SELECT i FROM viewed AS hidden;
+            CREATE TABLE empty(i);
+            CREATE TABLE unused AS SELECT 1""")
+        assert nodes.run("statements", "--reset").code == 0
+        connection.execute(
+            'SELECT sum(t.i * v.i) AS unused FROM "a b" AS t, v'
+            " WHERE t.i > ? AND v.i NOT IN empty AND v.i != x'ff'",
+            (0,),
+        )
+        assert unanalyzed() == [["a b", "viewed"]]
+        connection.execute("ANALYZE")
+        assert unanalyzed() == []
+        connection.executescript("DELETE FROM sqlite_stat1 WHERE tbl = 'viewed'")
+        assert "no statistics for viewed:" in nodes.run("statements").out
+
+
 @pytest.mark.parametrize("verb", ["", "INSERT INTO t"])
 def test_cancels_running_statement_only_once(nodes: AdminCluster, verb: str) -> None:
     followers = [a for n, a in enumerate(nodes.addresses, 1) if n != nodes.leader()]

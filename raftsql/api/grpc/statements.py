@@ -21,7 +21,7 @@ from raftsql.replica.database import ClientTransaction, Database, RequestError
 from raftsql.session.activity import Activity
 from raftsql.session.statistics import StatementRow, StatementTable
 from raftsql.sql.normalize import hide_quoted_strings, normalize, with_null_parameters
-from raftsql_common.tokens import ascii_upper
+from raftsql_common.tokens import ascii_upper, quoted
 from raftsql_proto import admin_pb2
 
 MAX_ACTIVITIES: Final = 200
@@ -33,12 +33,21 @@ PLAN_SECONDS: Final = 3.0
 QUERY_SECONDS: Final = 1.0
 """Time limit for each of a report's queries."""
 
+SLOW_MS: Final = 5
+"""The mean time in milliseconds from which a statement's missing statistics are worth reporting."""
+
 _NAMES_SQL: Final = """
     SELECT json_group_array(name) FROM (
         SELECT name FROM sqlite_schema UNION
         SELECT c.name FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
         WHERE t.type = 'table'
     )"""
+
+_BTREES_SQL: Final = """
+    SELECT rootpage, tbl_name FROM sqlite_schema WHERE rootpage AND tbl_name NOT GLOB 'sqlite_*'"""
+
+_OPENS_BTREE: Final = frozenset({"OpenRead", "OpenWrite", "ReopenIdx"})
+"""The opcodes whose second operand is the root page of a table or an index."""
 
 _HAS_PLAN: Final = re.compile(r"(?i)(?:SELECT|UPDATE|DELETE|WITH|(?:INSERT|REPLACE).*SELECT)\b")
 
@@ -68,11 +77,15 @@ class Reporter:
         response.since.FromMilliseconds(table.since_ms)
         rows = sorted(table.rows.values(), key=attrgetter("seconds"), reverse=True)
         names, deadline = await self._names(), monotonic() + PLAN_SECONDS
+        unanalyzed = await self._unanalyzed_btrees() if any(map(_is_slow, rows)) else {}
         for row in rows:
             statement = _statistics(row, printable_line(hide_quoted_strings(row.sql, names)))
             if row.example and _HAS_PLAN.match(row.sql) and monotonic() < deadline:
-                plan = await self._query(f"EXPLAIN QUERY PLAN {with_null_parameters(row.example)}")
+                sql = with_null_parameters(row.example)
+                plan = await self._query(f"EXPLAIN QUERY PLAN {sql}")
                 statement.scans.extend(scanned_tables([step[-1] for step in plan]))
+                if unanalyzed and _is_slow(row):
+                    statement.unanalyzed_tables.extend(await self._used_tables(sql, unanalyzed))
             response.statements.append(statement)
             await asyncio.sleep(0)
         return response
@@ -106,6 +119,26 @@ class Reporter:
         rows = await self._query(_NAMES_SQL)
         return set(map(ascii_upper, msgspec.json.decode(rows[0][0]))) if rows else set()
 
+    async def _unanalyzed_btrees(self) -> dict[int, str]:
+        """Return the tables without statistics, by their root pages and those of their indexes."""
+        statistics = await self._query("SELECT DISTINCT tbl FROM sqlite_stat1")
+        analyzed = {table for (table,) in statistics}
+        btrees = await self._query(_BTREES_SQL)
+        return {page: table for page, table in btrees if table not in analyzed}
+
+    async def _used_tables(self, sql: str, btrees: dict[int, str]) -> list[str]:
+        """Return the tables in `btrees` that a statement uses, except those that are empty.
+
+        ANALYZE skips empty tables. The bytecode is needed because a query plan shows only aliases.
+        """
+        program = await self._query(f"EXPLAIN {sql}")
+        pages = {page for _, opcode, _, page, *_ in program if opcode in _OPENS_BTREE}
+        return [
+            printable_line(table)
+            for table in sorted({btrees[page] for page in pages if page in btrees})
+            if await self._query(f"SELECT 1 FROM {quoted(table)} LIMIT 1")
+        ]
+
     async def _query(self, sql: str) -> list[list[Any]]:
         """Return a query's rows, or no rows if it fails, for example after a DROP TABLE."""
         try:
@@ -113,6 +146,11 @@ class Reporter:
             return msgspec.msgpack.decode(encoded, type=list[list[Any]])
         except (RequestError, msgspec.ValidationError):
             return []
+
+
+def _is_slow(row: StatementRow) -> bool:
+    """Return whether a statement takes long. If it always ran on the event loop, it only waited."""
+    return row.detours > 0 and row.seconds * 1000 - row.lock_wait_ms >= SLOW_MS * row.calls
 
 
 def _statistics(row: StatementRow, sql: str) -> admin_pb2.StatementStatistics:
@@ -151,6 +189,7 @@ def summed(
             setattr(total, name, getattr(total, name) + getattr(part, name))
         total.max_ms = max(total.max_ms, part.max_ms)
         total.scans[:] = sorted({*total.scans, *part.scans})
+        total.unanalyzed_tables[:] = sorted({*total.unanalyzed_tables, *part.unanalyzed_tables})
         if part.slow_path_reason:
             total.slow_path_reason = part.slow_path_reason
     for total in sorted(by_sql.values(), key=attrgetter("total_ms"), reverse=True):
