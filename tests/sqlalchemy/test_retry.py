@@ -106,10 +106,15 @@ def test_retries_are_limited(counter: Engine) -> None:
 
 
 def test_next_borrower_after_conflict_takes_no_lock(counter: Engine) -> None:
-    for _ in range(3):  # The pool has two connections, so one of them conflicts twice.
-        with pytest.raises(DBAPIError) as caught:
-            run_transaction(counter, ConflictingIncrement(counter, 1), max_retries=0)
-        assert isinstance(caught.value.orig, raftsql.SerializationFailure)
+    with counter.connect() as rival:  # The pool then lends the same connection twice.
+        for _ in range(2):
+            with counter.connect() as connection:
+                connection.execution_options(isolation_level="SERIALIZABLE").scalar(READ)
+                rival.execute(text("UPDATE counter SET n = n + 1"))
+                rival.commit()
+                with pytest.raises(DBAPIError) as caught:
+                    connection.execute(WRITE, {"n": 0})
+                assert isinstance(caught.value.orig, raftsql.SerializationFailure)
 
 
 def test_permanent_error_is_not_retried(counter: Engine) -> None:
