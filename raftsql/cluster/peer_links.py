@@ -193,12 +193,13 @@ class PeerLink:
 
     async def _write(self, stream: RaftStream) -> None:
         """Write the queued messages until the stream breaks."""
-        while True:
-            while self._waiting:
-                await stream.write(self._next_batch())
-            self._is_flushed.set()
-            self._has_waiting.clear()
-            await self._has_waiting.wait()
+        with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
+            while True:
+                while self._waiting:
+                    await stream.write(self._next_batch())
+                self._is_flushed.set()
+                self._has_waiting.clear()
+                await self._has_waiting.wait()
 
     def _next_batch(self) -> bytes:
         """Remove the oldest messages from the queue, and return them as one `RaftBatch`."""
@@ -313,7 +314,11 @@ class PeerLink:
             if not await self._handshake(stream, address):
                 return 0.0
             since = self._loop.time()
-            await self._send_until_closed(stream)
+            try:
+                await self._send_until_closed(stream)
+            except Exception:
+                self._lost()
+                raise
             return self._loop.time() - since
 
     async def _send_until_closed(self, stream: RaftStream) -> None:
@@ -324,6 +329,9 @@ class PeerLink:
         reading = self._loop.create_task(stream.read())
         moving = self._loop.create_task(self._has_moved.wait())
         try:
+            await asyncio.wait([reading, writing, moving], return_when=asyncio.FIRST_COMPLETED)
+            if writing.done() and not writing.cancelled():
+                writing.result()  # After an internal error, the stream would stay open but silent.
             # If a write fails, the read ends too, and returns the peer's explanation.
             await asyncio.wait([reading, moving], return_when=asyncio.FIRST_COMPLETED)
         finally:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import grpc.aio
@@ -23,6 +24,7 @@ from raftsql.raft.membership import Member, Membership
 from raftsql_proto import peers_pb2 as wire
 from tests.support.fake_nodes import DIALER, Node, pair, to_node_2
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -109,6 +111,17 @@ async def test_reconnects_after_peer_restart(
     await two.until_event("connected", 1, "0.1")
     links.send(to_node_2(m.Heartbeat(2, 0, 1)))
     await two.until(lambda: two.received == [m.Heartbeat(2, 0, 1)])
+
+
+async def test_reconnects_after_an_internal_error_while_sending(
+    nodes: tuple[Node, Node, PeerLinks], caplog: pytest.LogCaptureFixture
+) -> None:
+    _, two, links = nodes
+    await connected(links, two)
+    with patch.object(peer_links.PeerLink, "_next_batch", side_effect=MemoryError):
+        links.send(to_node_2(m.TimeoutNow(1)))
+        await until(lambda: "link_to_node_2 is failing" in caplog.text)
+    await connected(links, two)
 
 
 async def test_reports_process_exit_after_every_refusal() -> None:
