@@ -58,7 +58,8 @@ def duties_of(
         "Check the node's disk and memory, close other programs that use its database file, and"
         f" {_RESTART}"
     )
-    yield Duty("checkpoint", upkeep.checkpoint, f"The WAL keeps growing. {advice}")
+    long_reads = "Look for a long read with `raftsql status --activity`"
+    yield Duty("checkpoint", upkeep.checkpoint, f"The WAL keeps growing. {long_reads}. {advice}")
     yield Duty("log_compaction", upkeep.compaction, f"The Raft log keeps growing. {advice}")
     # One verification may be incomplete, for example because it coincides with a restart.
     advice = "Run `raftsql verify` to see which node returns no checksum"

@@ -78,6 +78,20 @@ async def test_reports_checkpoint_that_never_finishes(
     assert not overdue_after(server, 1)
 
 
+async def test_reports_large_wal_that_a_reader_keeps_from_restarting(
+    server: NodeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = loop_of(server)
+    loop.checkpoints.record(rules.Restart.BLOCKED, loop.now_ms())
+    assert not overdue_after(server, 15)
+    monkeypatch.setattr(loop.machine, "wal_bytes", 2 * rules.LARGE_WAL_BYTES)
+    with loop.installer.jobs.run():  # A backup may take as long as it needs.
+        assert not overdue_after(server, 15)
+    assert overdue_after(server, 15) == {"checkpoint"}
+    loop.checkpoints.record(rules.Restart.DONE, loop.now_ms())
+    assert not overdue_after(server, 1)
+
+
 async def test_compaction_is_overdue_only_after_a_long_write(server: NodeServer) -> None:
     loop = loop_of(server)
     loop.log_compaction.limits = LogLimits(max_entries=0)

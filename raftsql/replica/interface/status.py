@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from raftsql.raft.messages import NO_NODE, Impairment
 from raftsql.raft.ready import RoleName, Status
+from raftsql.replica.checkpoints.rules import LARGE_WAL_BYTES
 from raftsql.replica.condition import Limitation, describe_impairment
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import user_of
@@ -99,11 +100,18 @@ def upkeep(loop: ReplicaLoop) -> Upkeep:
     must_compact = compaction.is_due and loop.installer.jobs.is_idle
     is_writing = not loop.database.is_idle or replica.scheduler.holder or replica.suspended
     return Upkeep(
-        checkpoint=loop.checkpoints.due_since_ms,
+        checkpoint=_pending_checkpoint(loop),
         compaction=compaction.successes if must_compact else None,
         write=loop.node.log.applied if is_writing else None,
         database_bytes=_size(loop.stores.database),
     )
+
+
+def _pending_checkpoint(loop: ReplicaLoop) -> int | None:
+    blockage = loop.checkpoints.blockage
+    if blockage and loop.machine.wal_bytes > LARGE_WAL_BYTES and loop.installer.jobs.is_idle:
+        return blockage.progress.copied_bytes  # A round succeeds even if a read view stops it.
+    return loop.checkpoints.due_since_ms
 
 
 def describe(loop: ReplicaLoop, awaited: str) -> DatabaseStatus:
