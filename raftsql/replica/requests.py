@@ -161,7 +161,7 @@ class TransactionReadView(Protocol):
     position: Position
     read_set: ReadSet
     """The results that the transaction has read."""
-    running: set[ServerCursor]
+    cursors: set[ServerCursor]
     """The cursors of partly read results."""
 
     def finish(self) -> None:

@@ -124,9 +124,9 @@ class ReadView:
         self.close_reason = ""
         self.position = ORIGIN
         """The log position of a transaction's read view, set by the worker's first response."""
-        self.running: set[ServerCursor] = set()
+        self.cursors: set[ServerCursor] = set()
         """The cursors of partly read results."""
-        self.read_set = ReadSet(self.running)
+        self.read_set = ReadSet(self.cursors)
         """The results that the transaction has read.
 
         The leader validates them before the first write.
@@ -143,7 +143,7 @@ class ReadView:
     @property
     def has_unstored_results(self) -> bool:
         """Whether only partly read results keep SQLite's transaction open."""
-        return self.state is _State.FINISHING and bool(self.running)
+        return self.state is _State.FINISHING and bool(self.cursors)
 
     def finish(self) -> None:
         """Close the read view as soon as its reads and cursors are done."""
@@ -291,7 +291,7 @@ class WorkerPool:
     def fetch(self, cursor: ServerCursor, read: Read) -> None:
         """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
         assert isinstance(cursor, WorkerCursor), "only workers keep cursors"
-        if cursor in cursor.view.running or cursor.view.state is _State.CLOSED:
+        if cursor in cursor.view.cursors or cursor.view.state is _State.CLOSED:
             self._enqueue(_Job(read, cursor.view, cursor))
         else:
             read.reply.rejected(ErrorCode.CURSOR_CLOSED, "the result was closed")
@@ -451,7 +451,7 @@ class WorkerPool:
             if not response.is_open:
                 self._leave_host(view, is_open=False)
         if job.cursor is not None and not (isinstance(outcome, Rows) and outcome.cursor):
-            view.running.discard(job.cursor)
+            view.cursors.discard(job.cursor)
         if read_worker.is_out_of_memory(outcome):
             outcome = self._out_of_memory()
         if not response.is_usable:
@@ -511,7 +511,7 @@ class WorkerPool:
             if outcome.cursor is not None:
                 timeout_ms = read.statement_timeout_ms
                 cursor = job.cursor or WorkerCursor(self, view, outcome.cursor, timeout_ms)
-                view.running.add(cursor)
+                view.cursors.add(cursor)
                 view.page_timeout_ms = max(view.page_timeout_ms, timeout_ms)
             page = Page(outcome.columns, outcome.rows, outcome.length, cursor)
         if job.cursor is not None:
@@ -639,15 +639,15 @@ class WorkerPool:
 
     def close_cursor(self, cursor: WorkerCursor) -> None:
         view = cursor.view
-        if cursor in view.running:
-            view.running.remove(cursor)
+        if cursor in view.cursors:
+            view.cursors.remove(cursor)
             if view.host is not None:
                 self._tell(view.host, read_worker.CloseCursor(view.number, cursor.number))
             self.release_unused(view)
 
     def release_unused(self, view: ReadView) -> None:
         """Close `view` if no read or cursor needs it."""
-        if view.state in (_State.FINISHING, _State.STORED) and not (view.jobs or view.running):
+        if view.state in (_State.FINISHING, _State.STORED) and not (view.jobs or view.cursors):
             self.close_views([view], "its transaction or result has ended")
             if self._at_limit:
                 self.dispatch()
@@ -664,7 +664,7 @@ class WorkerPool:
             if view.state is _State.CLOSED:
                 continue
             view.state, view.close_reason = _State.CLOSED, reason
-            view.running.clear()
+            view.cursors.clear()
             if view.jobs:
                 unfinished += self._take_jobs(view)
             if view in self._held:
@@ -805,12 +805,12 @@ def _reason_not_to_start(job: _Job) -> tuple[ErrorCode, str] | None:
     """Return the error for a job that its read view can't run, or None."""
     view = job.view
     if isinstance(job, _StoreJob):
-        return None if view.running else (ErrorCode.CURSOR_CLOSED, "the results have ended")
+        return None if view.cursors else (ErrorCode.CURSOR_CLOSED, "the results have ended")
     if job.cursor is not None:
         return None
     if view.state is _State.STORED:
         return ErrorCode.TRANSACTION_ABORTED, "the transaction has released its read snapshot"
-    if len(view.running) >= MAX_CURSORS:
+    if len(view.cursors) >= MAX_CURSORS:
         return ErrorCode.BAD_REQUEST, (
             f"too many partly read results in this transaction (maximum {MAX_CURSORS}); fetch the"
             " remaining rows of earlier queries, or close their cursors"

@@ -768,7 +768,7 @@ class ClientTransaction:
         Time with a partly read result doesn't count as idle, because the client may be working
         through a page.
         """
-        if self._view is not None and self._view.running:
+        if self._view is not None and self._view.cursors:
             self._touched_ms = now_ms
         return not self._view_reads and now_ms - self._touched_ms > timeout_ms
 
