@@ -458,7 +458,7 @@ class ErrorCode(IntEnum):
     PERMISSION_DENIED = 7
     """The user lacks a permission. An `ErrorResponse` can have this code too."""
     TOO_MANY_SESSIONS = 8
-    """The cluster has the maximum number of sessions, and none of them is old enough to expire."""
+    """The user has used up its share of the database's sessions or idempotency keys."""
     NOT_APPLIED = 9
     """The COMMIT, or the write with a `max_term`, was not applied and never will be."""
     CHANGES_LOST = 10

@@ -55,7 +55,6 @@ from raftsql.util.threads import DaemonThreads
 
 log = logging.getLogger("raftsql.backup")
 
-
 SEGMENT_BYTES: Final = 8 << 20
 """Maximum uncompressed payload size of a segment. A larger entry is stored alone in a segment."""
 

@@ -228,7 +228,7 @@ class ClusterArchive(NamedTuple):
     def _wait_if_own(self, main: AdminClient) -> None:
         """If this cluster writes the chosen files, wait until it has archived the chosen time."""
         own, location = main.leader()["cluster"], self.choice.location
-        clusters = [own] if location is None else [*list_clusters(location)]
+        clusters = [own] if location is None else list_clusters(location)
         if ([self.choice.cluster] if self.choice.cluster else clusters) != [own]:
             return
         if isinstance(self.at_ms, Now) or location is not None:

@@ -37,7 +37,6 @@ RaftStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, wire.StreamStatus]"
 RETIRE_SECONDS = 1.0
 """Maximum time that the link to a removed member stays open to deliver its last messages."""
 
-
 DELIVER = "/raftsql.v1.Peers/Deliver"
 
 MAX_QUEUED_MESSAGES = 1_024

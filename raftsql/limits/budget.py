@@ -309,7 +309,7 @@ class Guest(asyncio.BufferedProtocol):
         self.state = _State.ADMITTED
         self._buffer = bytearray(SLOT_BYTES)
         self._timer = loop.call_later(EVICTION_AGE_SECONDS, self._become_evictable)
-        self._opening = spawn(self._open())
+        spawn(self._open())
 
     async def _open(self) -> None:
         try:

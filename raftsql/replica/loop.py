@@ -6,7 +6,7 @@ turn is one event loop callback in which the replica handles all inputs that hav
 `ReplicaLoop` schedules turns and timers, and stops the node. It delegates I/O to these components:
 
 * `JournalWriter` makes entries durable, and `LogCompaction` discards old ones.
-* `Applier` applies entries, and `Checkpoints` limits the size of the WAL.
+* `Applier` applies entries, and `CheckpointRunner` limits the size of the WAL.
 * `ReadExecutor` runs reads, and `Watches` serves change feeds.
 * `DatabaseInstaller` copies and replaces the database, and `RepairRunner` repairs it.
 * `Watchdog` detects a statement that can't be interrupted.

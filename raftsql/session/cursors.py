@@ -2,7 +2,7 @@
 
 A large result is sent page by page. Between two pages, a cursor holds the remaining rows, either on
 this node or on the leader. A cursor lasts as long as its connection. If its read view makes the WAL
-grow, `replica/checkpoints/rules.py` deals with that.
+grow, `replica/checkpoints/rules.py` decides when to store its rows.
 """
 
 from __future__ import annotations

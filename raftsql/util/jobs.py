@@ -222,7 +222,7 @@ _spawned: Final[set[asyncio.Task[Any]]] = set()
 
 
 def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Start a task that nobody may await and that needs no retry. Its exception is logged."""
+    """Start a task that needs no retry and need not be awaited. Its exception is logged."""
     task = asyncio.create_task(work)
     _spawned.add(task)
     task.add_done_callback(_finished)

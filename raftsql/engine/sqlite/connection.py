@@ -53,7 +53,7 @@ STATEMENT_CACHE_SIZE: Final = 128
 five small inserts. APSW searches the cache linearly, so a much larger cache is slower."""
 
 QUERY_CACHE_SIZE: Final = 512
-"""The same for a reader. A few pages of an ORM application have over 128 different queries."""
+"""The same for a reader. A few web pages that use an ORM can run over 128 different queries."""
 
 OPEN_BUSY_TIMEOUT_MS: Final = 5_000
 """Maximum time to wait for another process to unlock the file when opening the writer

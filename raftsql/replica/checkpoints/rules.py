@@ -43,7 +43,7 @@ RETRY_MS: Final = 1_000
 """Delay before the next round, after the WAL could not restart."""
 
 LARGE_WAL_BYTES: Final = 256 << 20
-"""WAL size in bytes above which the read views that prevent a restart are in the way."""
+"""WAL size in bytes above which results are stored, and idle read transactions are ended."""
 
 STORED_RATIO: Final = 4
 """Maximum size of a stored result, relative to the WAL that it holds. The query may be endless."""

@@ -3,7 +3,7 @@
 A worker that runs a query may use `max_read_memory_bytes`, which the worker enforces itself. All
 other workers together have that amount once more, and spend it in this order:
 
-1. The processes. Their number is so limited that they always fit, unless some are *large*.
+1. The processes. Their number is limited so that they always fit, unless some are *large*.
 2. Open results. If these don't fit, a large worker is killed.
 3. Caches, which get what is left, up to half. The least recently used ones are dropped first.
 

@@ -33,7 +33,7 @@ class WorkerProcess(asyncio.Protocol):
         self._received = bytearray()
         self._is_killed = False
         loop = asyncio.get_running_loop()
-        self._connecting = spawn(loop.create_unix_connection(lambda: self, sock=sock))
+        spawn(loop.create_unix_connection(lambda: self, sock=sock))
 
     def send(self, request: Request) -> None:
         if self._transport is None:
