@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from raftsql.storage import journal
 from raftsql_common import scram
+from tests.support import incidents
 from tests.support import nodes as real_nodes
 from tests.support.admin_cluster import AdminCluster
 from tests.support.fork_server import ForkServer
@@ -105,6 +106,15 @@ def pytest_collection_finish() -> None:
     """
     gc.freeze()
     gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None]:
+    """Attribute the incidents of shared nodes to the test that has caused them."""
+    try:
+        return (yield)
+    finally:
+        incidents.check(incidents.active)
 
 
 def pytest_xdist_auto_num_workers() -> int:

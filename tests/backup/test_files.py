@@ -25,8 +25,10 @@ from raftsql.backup.files import (
     split_url,
     temporary_file,
 )
+from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql_common.compression import METHODS, CompressionError, compressed, open_decompressed
 from tests.support.admin_cluster import AdminCluster, corrupt_table
+from tests.support.incidents import CORRUPTED_DATABASE
 from tests.support.object_store import Handler, object_store
 
 if sys.version_info >= (3, 14):
@@ -194,6 +196,8 @@ def test_backup_of_corrupted_database_fails(tmp_path: Path) -> None:
         nodes.stop(1)
         corrupt_table(nodes.data(1), "t")
         nodes.start(1)
+        nodes.expect_errors(CORRUPTED_DATABASE)
+        nodes.node(1).expect_exit(NEEDS_REPLACEMENT)
         nodes.leader()
         result = nodes.run("backup", tmp_path / "b.db")
         assert result.code == 1

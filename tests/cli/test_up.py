@@ -18,6 +18,7 @@ import pytest
 import raftsql as client
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
+from tests.support import incidents
 from tests.support.local_reads import read_locally
 from tests.support.nodes import raftsql
 from tests.support.ports import free_ports
@@ -45,6 +46,7 @@ def start() -> Iterator[Start]:
     def run(
         directory: Path, port: int, *flags: str, cwd: Path | None = None
     ) -> tuple[subprocess.Popen[str], str]:
+        running.callback(incidents.check, incidents.monitors_of_up(directory, 3))
         process = subprocess.Popen(
             [
                 sys.executable, "-P", "-m", "raftsql", "up",

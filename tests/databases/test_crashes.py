@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -33,6 +34,7 @@ def crash_during(cluster: Cluster, role: str, step: str, method: str, **fields: 
     leader = cluster.leader()
     victim = next(node for node in cluster.nodes if (node is leader) == (role == "leader"))
     trigger = victim.directory / "crash-at"
+    victim.expect_exit(-signal.SIGKILL)
     trigger.write_text(step)
     try:
         call(leader.url, method, **fields)

@@ -131,7 +131,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     try:
         site.start()
         yield site
-        assert "Traceback" not in site.cluster.nodes[0].output()
     finally:
         site.cluster.stop()
 
@@ -238,6 +237,7 @@ def test_crash_makes_outcome_unknown_only_for_complete_request(site: Site) -> No
         send(uploading, "/db/stock/query", {"sql": "DELETE FROM t"}, **{"content-length": "999"})
         send(running, "/db/stock/v2/pipeline", pipeline("CREATE TABLE written(x)", ENDLESS))
         wait_until(lambda: site.query("stock", "SELECT * FROM written").status == 200, "the write")
+        site.cluster.nodes[0].expect_database_exit("stock")
         os.kill(pid, signal.SIGKILL)
         assert read(running).json["code"] == "OUTCOME_UNKNOWN"
         assert read(uploading).status == 503

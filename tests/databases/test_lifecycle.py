@@ -47,6 +47,7 @@ def test_database_survives_killed_process_and_killed_node(cluster: Cluster) -> N
     assert query(cluster.url, "SELECT name FROM sqlite_schema WHERE name = 't'") == []
     with closing(raftsql.connect(cluster.url + "orders", autocommit=True)) as orders:
         pid = healthy(two, "orders", leader=2, voters=[1, 2, 3])["pid"]
+        two.expect_database_exit("orders")
         os.kill(pid, signal.SIGKILL)
         orders.execute("INSERT INTO t VALUES (1)")
         wait_until(lambda: healthy(two, "orders")["pid"] != pid, "a restart")
@@ -108,12 +109,14 @@ def test_membership_changes_apply_to_every_database(cluster: Cluster) -> None:
 def test_removal_completes_after_removed_node_restarts(cluster: Cluster) -> None:
     one, two = start_with_orders(cluster, size=2)
     stopped = healthy(two, "orders")["pid"]
+    two.expect_errors("database orders: the process has not responded")
     os.kill(stopped, signal.SIGSTOP)
     try:
         with pytest.raises(CommandError, match="pending in: orders"):
             call(one.url, "RemoveMember", node=1, force=True)
         assert one.stop() == 0
     finally:
+        two.expect_database_exit("orders")
         os.kill(stopped, signal.SIGKILL)
     one.start()
     healthy(two, "orders", voters=[2])
@@ -205,6 +208,7 @@ def test_clone_of_frozen_source_fails(cluster: Cluster) -> None:
             call(node.url, "CreateDatabase", name="clone", source="orders")
         create_with_row(node.url, "clone")
     finally:
+        node.expect_database_exit("orders")
         os.kill(pid, signal.SIGKILL)
 
 

@@ -59,6 +59,7 @@ def without_orders(cluster: Cluster, database_id: str) -> Iterator[Node]:
     # The child fails for as long as a file takes the place of its directory.
     directory = node.directory / "databases" / database_id
     moved = directory.rename(directory.with_suffix(".moved"))
+    node.expect_database_exit("orders", 1)
     directory.touch()
     node.start().wait_until_ready()
     with pytest.raises(CommandError, match="pending in: orders"):
@@ -227,6 +228,8 @@ def test_hung_child_is_restarted_and_leaves_no_temporary_files(cluster: Cluster)
         create_with_row(node.url, "orders")
         of_child = leftovers() - of_host
         assert of_child
+        node.expect_errors("database orders: the process has not responded")
+        node.expect_database_exit("orders")
         os.kill(pid := healthy(node, "orders")["pid"], signal.SIGSTOP)
         wait_until(lambda: healthy(node, "orders")["pid"] != pid, "a restart")
         assert query(node.url + "orders", "SELECT * FROM t") == [("orders",)]

@@ -73,13 +73,15 @@ def test_node_with_old_copy_of_its_disk_stays_down_until_it_is_removed(
     index = leader.status()["commit_index"]
     leader.wait_for(lambda s: all(m["match_index"] >= index for m in s["members"]), "replication")
     lose_disk(node)
+    node.expect_errors("acknowledged entries are lost")
     copy.rename(node.directory)
     assert node.start().wait_for_exit() == NEEDS_REPLACEMENT
 
-    node.log.unlink()
+    earlier = len(node.output())
     assert node.start().wait_for_exit() == NEEDS_REPLACEMENT
-    assert "is serving on" not in node.output(), "the node has started again, and could vote"
-    assert f"raftsql remove {old} " in node.output()
+    output = node.output()[earlier:]
+    assert "is serving on" not in output, "the node has started again, and could vote"
+    assert f"raftsql remove {old} " in output
 
     assert run("remove", str(old), "--yes", "--url", leader.url).returncode == 0
     assert_has_rejoined(node.start())
@@ -110,6 +112,7 @@ def test_replacement_waits_for_every_database(cluster: Cluster, admin: AdminClie
     damaged.stop()
     (identity,) = damaged.directory.glob("databases/*/identity")
     content = identity.read_bytes()
+    damaged.expect_database_exit("orders", 1)
     identity.write_bytes(b"corrupted")
     damaged.start()
     wait_for_refusal(lost.start(), "database orders")

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 import raftsql
-from tests.support.nodes import status_of
+from tests.support.nodes import Node, status_of
 from tests.support.ports import free_ports
 from tests.support.secure_cluster import Secured
 from tests.support.waiting import wait_until
@@ -59,11 +59,10 @@ class ComposeCluster:
             "RAFTSQL_MONITORING_HTTP": f"127.0.0.1:{self.http[name]}",
         }
 
-    def start(self, name: str) -> subprocess.Popen[bytes]:
-        with (self._directory / f"{name}.log").open("ab") as log:
-            return subprocess.Popen(
-                [*PROGRAM, "serve"], env=self.environment(name), stdout=log, stderr=log
-            )
+    def start(self, name: str) -> Node:
+        node = Node(self._directory / name, address=self.sql[name])
+        node.launch([*PROGRAM, "serve"], self.environment(name))
+        return node
 
     def status(self, name: str) -> dict[str, Any]:
         return status_of(self.sql[name])
@@ -82,9 +81,7 @@ def composed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeCluste
     cluster = ComposeCluster(tmp_path_factory.mktemp("composed"))
     with ExitStack() as cleanup:
         for name in cluster.sql:
-            process = cluster.start(name)
-            cleanup.callback(process.wait, 15)
-            cleanup.callback(process.kill)
+            cleanup.callback(cluster.start(name).close)
         for name in cluster.sql:
             wait_until(lambda n=name: cluster.status(n).get("ready"), f"{name} to be ready")  # type: ignore[misc]
         yield cluster

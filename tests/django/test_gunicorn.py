@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -83,6 +84,7 @@ def test_no_request_fails_or_is_doubled(
 
     with closing(raftsql.connect(nodes.url)) as connection:
         connection.executescript("DELETE FROM orders; UPDATE stock SET sold = 0")
+        nodes.node(leader).expect_exit(-signal.SIGKILL)
         with ThreadPoolExecutor() as pool:
             futures = [pool.submit(keep_ordering, user) for user in others]
             try:

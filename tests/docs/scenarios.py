@@ -24,6 +24,7 @@ from tests.docs.markdown import ROOT
 from tests.docs.session import Session
 from tests.support.admin_cluster import modify_offline
 from tests.support.archive import write_key_file
+from tests.support.incidents import DIVERGED_STATEMENT, KEPT_DATA
 from tests.support.nodes import launch, wait_until_archived
 from tests.support.ports import consecutive_free_ports, free_port
 from tests.support.waiting import wait_until
@@ -239,6 +240,7 @@ def stuck_followers(session: Session) -> None:
     """Start a cluster, and edit the leader's file so that both followers get stuck."""
     machines = running_machines(session)
     session.run("raftsql transfer 1")
+    session.expect_errors(DIVERGED_STATEMENT, KEPT_DATA)
     modify_offline(session.directory / machines.directories[1], "DELETE FROM account")
     session.run("raftsql -c 'UPDATE account SET cents = cents + 1'")
 
@@ -474,6 +476,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/from-sqlite3.md": create_sqlite_file,
     "docs/guides/http.md": http_node,
     "docs/guides/local-reads.md": local_node,
+    "docs/guides/quickstart.md": lambda session: session.expect_errors("was killed by SIGKILL"),
     "docs/guides/shell.md": create_library,
     "docs/operations/certificates.md": create_certificates,
     "docs/operations/monitoring.md": healthy_machines,

@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.docs.markdown import ROOT, Block
-from tests.support import nodes
+from tests.support import incidents, nodes
+from tests.support.incidents import Monitor, Process, monitors_of_up
 from tests.support.nodes import status_of
 from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
@@ -56,7 +57,9 @@ class Session:
 
         Each callback returns the command to run instead, or None to skip the command.
         """
-        self.services: dict[str, nodes.Process] = {}
+        self.services: dict[str, Process] = {}
+        self._expected_errors: list[str] = []
+        self._monitors: list[Monitor] = []
         self.names: dict[str, Any] = {"__name__": "page"}
         self.environment = self._environment()
         if addresses:
@@ -195,6 +198,8 @@ class Session:
             words += ["--port", str(ports[0])]
         for number, port in enumerate(ports):
             self.substitutions[f"127.0.0.1:{first + number}"] = f"127.0.0.1:{port}"
+        data = words[words.index("--data-dir") + 1] if "--data-dir" in words else "raftsql-data"
+        self._monitors += monitors_of_up(self.directory / self.to_actual(data), len(ports))
         log = self._start(line, [self.to_actual(word) for word in words])
         wait_until(lambda: "raftsql://" in self._output_of(line, log), "the cluster's URL")
         self.output = self.to_documented(log.read_text())
@@ -208,19 +213,25 @@ class Session:
         return output
 
     def _start(self, line: str, words: list[str]) -> Path:
-        log = self.directory / f"service{len(self.services)}.log"
+        log = self.directory / f"service{len(self._monitors)}.log"
         command = [*nodes.PROGRAM, *words[1:]]
         assert nodes.fork_server is not None, "the fork server is not running"
+        monitor = Monitor(log)
+        self._monitors.append(monitor)
         with log.open("wb") as out, open(os.devnull) as devnull:
             files = devnull.fileno(), out.fileno(), out.fileno()
             self.services[line] = nodes.fork_server.start(
                 command, files, self.environment, self.directory
             )
+        monitor.watch(self.services[line])
         return log
 
     def stop(self, line: str) -> None:
         """Stop the process that was started by this command line."""
         process = self.services.pop(line)
+        if process.poll() is None:
+            for monitor in self._monitors:
+                monitor.expect_exit(process, *nodes.STOP_CODES)
         process.send_signal(signal.SIGTERM)
         try:
             process.wait(WAIT_TIMEOUT_SECONDS)
@@ -228,11 +239,18 @@ class Session:
             process.kill()
             process.wait()
 
+    def expect_errors(self, *patterns: str) -> None:
+        """Declare errors on all nodes that the page starts."""
+        self._expected_errors += patterns
+
     def end(self) -> None:
-        """Stop all processes that the page started."""
+        """Stop all processes that the page started, and check for incidents."""
         for line in reversed(list(self.services)):
             with suppress(ProcessLookupError):
                 self.stop(line)
+        for monitor in self._monitors:
+            monitor.expect_errors(*self._expected_errors)
+        incidents.check(self._monitors)
 
     def _python(self, block: Block) -> None:
         output = StringIO()

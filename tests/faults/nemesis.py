@@ -24,6 +24,7 @@ from raftsql_shell.output import CommandError
 from tests.faults.knobs import Hang
 from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
+from tests.support.incidents import WRONG_CLOCK
 from tests.support.nodes import call_admin
 from tests.support.waiting import wait_until
 
@@ -278,12 +279,16 @@ def hung_disk(context: FaultContext) -> None:
 
 @fault("disks", "one disk is full, which stops its node", _heal_nodes)
 def full_disk(context: FaultContext) -> None:
-    context.nodes.knobs[context.choose_victim()].full = True
+    number = context.choose_victim()
+    context.nodes.expect_disk_errors(number)
+    context.nodes.knobs[number].full = True
 
 
 @fault("disks", "one disk fails to sync, which stops its node", _heal_nodes)
 def failing_sync(context: FaultContext) -> None:
-    context.nodes.knobs[context.choose_victim()].sync_fails = True
+    number = context.choose_victim()
+    context.nodes.expect_disk_errors(number)
+    context.nodes.knobs[number].sync_fails = True
 
 
 # Clocks.
@@ -294,6 +299,8 @@ def clock_jump(context: FaultContext) -> None:
     number = context.choose_victim()
     jump = context.rng.choice((-3_600_000, -60_000, -500, 500, 60_000, 3_600_000))
     context.note += f", {jump} ms"
+    # A node that can reach only the victim can't tell which of the two clocks is wrong.
+    context.nodes.expect_errors(WRONG_CLOCK)
     context.nodes.knobs[number].wall_ms = jump
 
 
@@ -349,6 +356,7 @@ def slow_leader_clock(context: FaultContext) -> None:
 )  # fmt: skip
 def stalled_leader_clock(context: FaultContext) -> None:
     """Inject a fault that violates the lease's assumption about clock drift."""
+    context.nodes.expect_errors(WRONG_CLOCK)  # The offsets are relative to the monotonic clock.
     _isolate_slow_leader(context, -980_000)
 
 
@@ -459,6 +467,7 @@ def kill_child(context: FaultContext) -> None:
     )
     context.note = SKIPPED
     if pid := _child(context.nodes, number, database).get("pid"):
+        context.nodes.node(number).expect_database_exit(database)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
             context.note = f"{database} on node {number}"
@@ -476,6 +485,7 @@ def lose_directory(context: FaultContext) -> None:
     ):
         return
     child = children[number]
+    nodes.node(number).expect_database_exit(database)
     with suppress(ProcessLookupError):
         os.kill(child["pid"], signal.SIGSTOP)  # A killed process would be restarted too early.
         (nodes.data(number) / DIRECTORY / child["id"]).rename(

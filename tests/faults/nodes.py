@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from raftsql.server.logs import FAILED
 from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_proto import admin_pb2, databases_pb2
 from raftsql_shell.output import CommandError
@@ -46,9 +47,9 @@ class FaultyNodes(Nodes):
 
     def __exit__(self, *reason: Any) -> None:
         self.kill_all(list(self.processes))
-        super().__exit__(*reason)
         for knobs in self.knobs.values():
             knobs.close()
+        super().__exit__(*reason)
 
     def create_database(self, name: str) -> None:
         call_admin(
@@ -160,6 +161,8 @@ class FaultyNodes(Nodes):
         """Kill all processes of several nodes simultaneously."""
         for number in numbers:
             self.event_log.record(number, EventKind.STOPPED)
+            if self.is_up(number):
+                self.node(number).expect_exit(-signal.SIGKILL)
             self._signal(number, signal.SIGKILL)
         for number in numbers:
             self.processes[number].wait()
@@ -178,6 +181,13 @@ class FaultyNodes(Nodes):
             disks.lose(harness / undo, path, rng, everything=everything)
             for undo, path in logs.items()
         )
+
+    def expect_disk_errors(self, number: int) -> None:
+        """Declare that a node's processes may stop because of an injected disk error."""
+        node = self.node(number)
+        node.expect_errors(r"\(injected\)")
+        node.expect_exit(FAILED)
+        node.expect_database_exit(r"\S+", FAILED)
 
     def reset_knobs(self, number: int) -> None:
         """Clear a node's disk and clock faults."""

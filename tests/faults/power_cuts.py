@@ -23,6 +23,7 @@ import raftsql
 from benchmarks.availability import hosts
 from benchmarks.systems.base import output_of, wait_for
 from benchmarks.systems.raftsql import PROGRAM, url_of
+from tests.support import incidents
 
 ROWS, DATABASE_BYTES = 20_000, 20_000_000
 DISK_SPEED = 1 / 8
@@ -53,6 +54,15 @@ class Cluster(hosts.Hosts):
     has_write_caches = True
     has_syncs = True
 
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, DISK_SPEED)
+        logs = (directory / f"node{node}.log" for node in range(len(self.ports)))
+        self.monitors = [incidents.Monitor(log) for log in logs]
+
+    def start_node(self, node: int, command: list[str] | None = None) -> None:
+        super().start_node(node, command)
+        self.monitors[node].watch(self.processes[node])
+
     def command(self, node: int) -> list[str]:
         program = PROGRAM if self.has_syncs else [sys.executable, "-c", WITHOUT_SYNCS]
         # Frequent compaction makes the log depend on what the checkpoints have made durable.
@@ -77,7 +87,8 @@ class Cluster(hosts.Hosts):
         return lambda: disk.written_bytes >= target
 
     def cut_power(self) -> None:
-        for process in self.processes.values():
+        for node, process in self.processes.items():
+            self.monitors[node].expect_exit(process, -signal.SIGKILL)
             os.killpg(process.pid, signal.SIGKILL)
         for disk in self.disks.values():
             disk.cut_power()
@@ -204,6 +215,7 @@ def run(cluster: Cluster) -> None:
         cluster.check_logs()  # Damage can make any step fail.
         error.add_note(cluster.log_tails())
         raise
+    incidents.check(cluster.monitors)
 
 
 def main() -> int:
@@ -213,7 +225,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     hosts.isolate()
     with tempfile.TemporaryDirectory() as directory:
-        cluster = Cluster(Path(directory), DISK_SPEED)
+        cluster = Cluster(Path(directory))
         try:
             run(cluster)
         except DataLost as error:

@@ -149,6 +149,9 @@ class Run:
             paths = nodes.write_paths()
             self.outcome.executed, self.outcome.plain = len(paths), paths.count(PLAIN)
             self.outcome.violations += self._coverage_gaps(nodes, self.outcome.workloads)
+            nodes.kill_all(list(nodes.processes))
+            for monitor in nodes.monitors:
+                self.outcome.violations += map(Violation, monitor.take_incidents())
         return self.outcome
 
     def _coverage_gaps(self, nodes: FaultyNodes, workloads: list[Workload]) -> list[Violation]:
@@ -206,7 +209,7 @@ class Run:
             found = await asyncio.to_thread(workload.violations) + workload.unexpected_errors
             outcome.violations += _in_database(workload.database, found)
         # A node that has diverged or exited would delay each comparison until it times out.
-        can_compare = not logs.violations(_logs_of(nodes))
+        can_compare = all(map(nodes.is_up, nodes.members)) and not logs.violations(_logs_of(nodes))
         for database, connection in connections.items():
             if can_compare:
                 found = await asyncio.to_thread(check_replicas_equal, nodes, database)

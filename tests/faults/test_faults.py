@@ -173,13 +173,6 @@ def test_divergence_in_node_log_is_a_violation() -> None:
     assert Evidence.DIVERGENCE.is_shown_by(violation)
 
 
-def test_fatal_error_is_a_violation_unless_it_was_injected() -> None:
-    injected = "stopping after a fatal error: sync failed (injected)\n"
-    own = "stopping after a fatal error: database is locked\n"
-    (violation,) = logs.violations({1: injected, 2: injected + own + injected})
-    assert "database is locked" in violation.message
-
-
 def test_default_plan_stays_within_the_drift_bound() -> None:
     planned = {scheduled.fault for scheduled in plan(1, 3_600.0)}
     local = WORKLOADS["local-reads"].required_faults

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.e2e
 
 def test_restarts_node_only_if_an_injected_disk_error_stopped_it() -> None:
     with network("proxies") as net, FaultyNodes(net, 1) as nodes:
+        nodes.expect_disk_errors(1)
         nodes.knobs[1].sync_fails = True
         with pytest.raises(raftsql.Error):
             query(nodes.url, "CREATE TABLE t (x)", timeout=2)

@@ -15,6 +15,7 @@ from typing import Final
 import raftsql as driver
 from raftsql.engine.writes import chunks
 from tests.fuzz.grammar import Grammar
+from tests.support import incidents
 from tests.support import nodes as real_nodes
 from tests.support.fork_server import ForkServer
 from tests.support.nodes import Nodes, raftsql
@@ -91,24 +92,17 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             if sum(file.stat().st_size for file in files) > MAX_DATABASE_BYTES:
                 break
             if rng.random() < 1 / BETWEEN_KILLS:
-                _assert_all_running(nodes)
+                incidents.check(nodes.monitors)
                 victim = rng.choice(by_age)
                 by_age.remove(victim)
                 by_age.append(victim)
                 nodes.kill(victim)
                 nodes.start(victim)
                 kills += 1
-        _assert_all_running(nodes)
+        incidents.check(nodes.monitors)
         nodes.wait_for_leader(voters=3)
         nodes.wait_until(lambda: all(nodes.status(n) for n in by_age), "a status from every node")
         verify = raftsql("verify", "--json", "--url", nodes.url, seconds=120)
         assert verify.returncode == 0, f"{verify.stdout}{verify.stderr}"
         assert json.loads(verify.stdout)["equal"], verify.stdout
-        _assert_all_running(nodes)
     return f"{done} statements done, {kills} kills"
-
-
-def _assert_all_running(nodes: Nodes) -> None:
-    for number, process in nodes.processes.items():
-        code = process.poll()
-        assert code is None, f"node {number} ended with {code}:\n{nodes.log(number)[-2000:]}"

@@ -8,6 +8,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -90,16 +91,14 @@ def authority(tmp_path: Path) -> Authority:
 @pytest.fixture
 def machines(tmp_path: Path, authority: Authority) -> Iterator[list[Machine]]:
     created = [Machine(tmp_path / f"node{number}", authority) for number in (1, 2, 3)]
-    try:
+    with ExitStack() as stack:
         for machine in created:
+            stack.callback(machine.close)
             machine.configure([peer.address for peer in created])
             machine.start()
         for machine in created:
             machine.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 3, "three voters")
         yield created
-    finally:
-        for machine in created:
-            machine.close()
 
 
 @pytest.mark.smoke

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.support.admin_cluster import AdminCluster
+from tests.support.incidents import WRONG_CLOCK
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
@@ -25,6 +26,7 @@ class SkewedCluster(AdminCluster):
     program = (sys.executable, "-m", "tests.operations.skewed_node")
 
     def set_clock(self, number: int, seconds: int) -> None:
+        self.node(number).expect_errors(WRONG_CLOCK)
         self.data(number).with_suffix(".skew").write_text(str(seconds))
 
 

@@ -20,6 +20,7 @@ from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.operations.documented import documented, voters
 from tests.operations.page import Operator, block
 from tests.operations.read_checker import ROWS, ReadChecker, body
+from tests.support.incidents import CORRUPTED_DATABASE
 from tests.support.nodes import STABLE_LEADER, Cluster, Node, raftsql
 from tests.support.ports import free_port
 from tests.support.proxies import CorruptingProxy
@@ -165,6 +166,7 @@ def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> N
         # Checkpoint, so that the row is in the database file. The WAL may still have a copy.
         assert raftsql("snapshot", "--url", victim.address).returncode == 0
         assert find_offsets(victim.directory / "database.db", body(CORRUPTED_ROW).encode())
+        victim.expect_errors(CORRUPTED_DATABASE)
         corrupt_row(victim, CORRUPTED_ROW)
         drill.assert_repairs_itself()
         checker.wait_for_progress(wait_until)
@@ -179,6 +181,7 @@ def test_verify_detects_page_corrupted_while_node_was_stopped(cluster: Cluster) 
         wait_until(caught_up(victim, cluster.leader()), "the node to catch up")
     victim.stop()
     checkpoint(victim)
+    cluster.expect_errors(CORRUPTED_DATABASE)
     assert corrupt_row(victim, CORRUPTED_ROW) == 1
     victim.start().wait_until_ready()
     wait_until(caught_up(victim, cluster.leader()), "the node to catch up")
@@ -226,6 +229,7 @@ def test_leader_does_not_replicate_corrupted_journal_record(cluster: Cluster) ->
     transfer_leadership = ("transfer", str(drill.number), "--url", third.address)
     wait_until(lambda: raftsql(*transfer_leadership).returncode == 0, "the node to lead again")
     segment = min((victim.directory / "journal").glob("*.segment"))
+    victim.expect_errors("the journal is corrupted")
     flip(segment, find_offsets(segment, body(CORRUPTED_ROW).encode())[0] + 100)
     slow.start()
     drill.assert_exits("the journal is corrupted", str(segment), "offset ")

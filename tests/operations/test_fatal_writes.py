@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -43,6 +44,7 @@ class CrashingNodes(AdminCluster):
             while not done.wait(0.05):
                 for number in running:
                     if self.processes[number].poll() is not None:
+                        self.node(number).expect_exit(-signal.SIGKILL)
                         crashed.append(number)
                         self.start(number)
 
@@ -76,6 +78,7 @@ def test_leader_restarts_itself_after_write_that_cannot_be_interrupted(
 ) -> None:
     for count, autocommit in enumerate([True, False], start=1):
         leader = nodes.leader()
+        nodes.node(leader).expect_errors("still running after it was interrupted")
         with closing(raftsql.connect(nodes.url, autocommit=autocommit)) as connection:
             connection.execute("PRAGMA statement_timeout = 500")
             with pytest.raises(raftsql.OperationalError, match="statement_timeout"):

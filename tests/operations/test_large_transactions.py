@@ -98,6 +98,7 @@ def test_autocommit_executemany_is_applied_once_if_leader_is_killed(tmp_path: Pa
     with SwitchedCluster(tmp_path / "nodes", 3) as nodes, closing(nodes.connect()) as connection:
         connection.execute("CREATE TABLE t(a, b)")
         leader = nodes.leader()
+        nodes.node(leader).expect_exit(-signal.SIGKILL)
         with nodes.fault(leader, "crashes"):
             assert connection.executemany(insert, rows(0, 50_000)).rowcount == 50_000
         assert nodes.processes[leader].wait(60) == -signal.SIGKILL

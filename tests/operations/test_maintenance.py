@@ -128,7 +128,7 @@ def stop_leader_during_replay(nodes: GatedCluster, connection: Any) -> int:
     leader = nodes.leader()
     nodes.close_gates(Gate.APPLY, *{1, 2, 3} - {leader})
     connection.execute("CREATE TABLE t(a)")
-    nodes.processes[leader].send_signal(signal.SIGTERM)
+    nodes.node(leader).end_with(signal.SIGTERM)
     nodes.wait_until(lambda: "still applying" in str(nodes.status(leader)["waiting_for"]), "a wait")
     return leader
 
@@ -160,5 +160,5 @@ def test_leader_stops_waiting_when_the_other_nodes_stop(gated: GatedCluster) -> 
     with closing(gated.connect()) as connection:
         leader = stop_leader_during_replay(gated, connection)
     for number in {1, 2, 3} - {leader}:
-        gated.processes[number].send_signal(signal.SIGTERM)
+        gated.node(number).end_with(signal.SIGTERM)
     assert [process.wait(30) for process in gated.processes.values()] == [0, 0, 0]

@@ -23,6 +23,7 @@ from raftsql_proto.database_pb2_grpc import DatabaseStub
 from tests.api.http.client import Client
 from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster, modify_offline, query_file
+from tests.support.incidents import DIVERGED_CHECKSUM, DIVERGED_STATEMENT, KEPT_DATA
 from tests.support.nodes import call_admin
 from tests.support.nodes import raftsql as run_raftsql
 from tests.support.ports import free_ports
@@ -68,6 +69,7 @@ class FaultyCluster(SwitchedCluster):
     def diverge(self, sines: dict[int, int]) -> None:
         """Run a write that inserts `sines[node]` more rows on these nodes than on the others."""
         for number, sine in sines.items():
+            self.node(number).expect_errors(DIVERGED_STATEMENT)
             self.data(number).with_suffix(".sine").write_text(str(sine))
         self.execute(DIVERGE)
 
@@ -117,6 +119,7 @@ class FaultyCluster(SwitchedCluster):
                     assert reader.execute("SELECT count(*) FROM accounts").fetchone()[0] > 0
 
     def keep(self, number: int) -> dict[str, Any]:
+        self.expect_errors(KEPT_DATA)
         result = self.run("repair", "--keep", str(number), "--yes", "--json")
         assert result.code == 0, result.err
         report: dict[str, Any] = json.loads(result.out)
@@ -135,6 +138,7 @@ def edit(nodes: AdminCluster, number: int, sql: str) -> None:
     """Modify a node's database while the node is stopped."""
     nodes.wait_until_caught_up(number)
     nodes.stop(number)
+    nodes.expect_errors(DIVERGED_STATEMENT, DIVERGED_CHECKSUM)
     modify_offline(nodes.data(number), sql)
     nodes.start(number)
     nodes.wait_until_caught_up(number)
@@ -351,6 +355,7 @@ def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) 
             assert (denied.returncode, denied.stdout) == (1, "")
         nodes.start(leader)
         nodes.wait_until(lambda: "healthy" in run("root", stuck, "repair").stdout, "the leader")
+        nodes.expect_errors(KEPT_DATA)
         assert run("root", stuck, "repair", "--keep", str(leader), "--yes").returncode == 0
 
 
@@ -401,6 +406,7 @@ def test_periodic_verification_repairs_edited_node(tmp_path: Path) -> None:
 def test_majority_repairs_leader_that_cannot_apply_its_entry(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader = nodes.leader()
+        nodes.node(leader).expect_errors("injected failure")
         nodes.data(leader).with_suffix(".fails").touch()
         nodes.execute("UPDATE accounts SET balance = balance + 1 /* fail to apply */")
         nodes.wait_until(lambda: is_repaired(nodes, leader), "the repair")

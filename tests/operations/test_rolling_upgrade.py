@@ -19,7 +19,8 @@ from tests.docs.markdown import ROOT
 from tests.operations.load import Load
 from tests.operations.page import Operator, block, environment
 from tests.operations.tenants import USERS, Tenants
-from tests.support.nodes import STABLE_LEADER, Cluster, Node, launch
+from tests.support.incidents import DIVERGED_STATEMENT
+from tests.support.nodes import STABLE_LEADER, Cluster, Node
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -76,7 +77,7 @@ class Machine(Node):
 
     def start(self) -> Machine:
         assert self.process is None, "the node is already running"
-        self.process = launch(self.command(), self.log, environment(self.release), self.release)
+        self.launch(self.command(), environment(self.release), self.release)
         return self
 
     def operator(self) -> Operator:
@@ -203,6 +204,8 @@ def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
 
 def test_builds_that_compute_different_values(machines: list[Machine], release: Path) -> None:
     first, second, last = leader_last(machines)
+    for machine in (first, second):
+        machine.expect_errors(DIVERGED_STATEMENT)
     sine = "INSERT INTO sine VALUES (sin(1))"
     with driver.connect(url(machines), autocommit=True) as connection:
         connection.execute("CREATE TABLE sine(x)")

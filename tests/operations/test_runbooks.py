@@ -25,6 +25,7 @@ from tests.operations.page import block
 from tests.operations.tenants import USERS, Tenants
 from tests.operations.test_fatal_writes import HANG
 from tests.support.admin_cluster import corrupt_table, modify_offline
+from tests.support.incidents import DIVERGED_STATEMENT, KEPT_DATA, WRONG_CLOCK
 from tests.support.nodes import Cluster, Node, wait_until_archived
 from tests.support.waiting import wait_until
 
@@ -97,6 +98,7 @@ def test_corrupted_node(tenants: Tenants) -> None:
 def test_divergence(tenants: Tenants) -> None:
     leader, node_id = leader_of(tenants, "orders")
     directory = leader.directory / "databases" / healthy(leader, "orders")["id"]
+    tenants.expect_errors(DIVERGED_STATEMENT, KEPT_DATA)
     modify_offline(directory, "UPDATE account SET cents = 7")
     with tenants.connect("orders") as orders:
         orders.execute("UPDATE account SET cents = cents + 1")
@@ -181,6 +183,8 @@ def test_blocked_writes(tenants: Tenants) -> None:
 
 def test_hung_write(tenants: Tenants) -> None:
     leader, _ = leader_of(tenants, "orders")
+    leader.expect_errors("still running after it was interrupted")
+    leader.expect_database_exit("orders", 1)
     pid = healthy(leader, "orders")["pid"]
     with (
         tenants.connect("orders", statement_timeout=0.5) as orders,
@@ -197,6 +201,7 @@ def test_clock_skew(tmp_path: Path) -> None:
     program = (sys.executable, "-m", "tests.operations.skewed_node")
     with Tenants(tmp_path, program=program) as tenants:
         tenants.set_up()
+        tenants.expect_errors(WRONG_CLOCK)
         for seconds in (365 * 86_400, 0):
             for node in tenants.nodes:
                 node.directory.with_suffix(".skew").write_text(str(seconds))

@@ -10,6 +10,7 @@ import pytest
 
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.support.admin_cluster import AdminCluster, corrupt_table, modify_offline
+from tests.support.incidents import CORRUPTED_DATABASE, DIVERGED_CHECKSUM
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(100)]
 
@@ -28,6 +29,7 @@ def test_reports_table_and_node_of_modified_row(
         follower = nodes.follower()
         nodes.wait_until_caught_up(follower)
         nodes.stop(follower)
+        nodes.expect_errors(DIVERGED_CHECKSUM)
         modify_offline(nodes.data(follower), "UPDATE account SET balance = 101 WHERE id = 77")
         nodes.start(follower)
         nodes.wait_until_caught_up(follower)
@@ -51,6 +53,7 @@ def test_diverged_node_can_be_replaced(tmp_path: Path) -> None:
         follower = nodes.follower()
         nodes.wait_until_caught_up(follower)
         nodes.stop(follower)
+        nodes.expect_errors(DIVERGED_CHECKSUM)
         modify_offline(nodes.data(follower), "DELETE FROM account WHERE id < 10")
         nodes.start(follower)
         nodes.wait_until_caught_up(follower)
@@ -98,6 +101,7 @@ def test_reports_corrupted_page_and_repairs_node(tmp_path: Path) -> None:
         follower = nodes.follower()
         nodes.wait_until_caught_up(follower)
         nodes.stop(follower)
+        nodes.expect_errors(CORRUPTED_DATABASE)
         corrupt_table(nodes.data(follower), "account")
         nodes.start(follower)
         nodes.wait_until_caught_up(follower)
@@ -117,13 +121,14 @@ def test_leader_reports_own_corruption_before_exiting(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 1) as nodes:
         load(nodes.connect())
         nodes.stop(1)
+        nodes.expect_errors(CORRUPTED_DATABASE)
         corrupt_table(nodes.data(1), "account")
         nodes.start(1)
         nodes.leader()
         result = nodes.run("verify")
         assert result.code == 1
         assert "node 1 is CORRUPTED" in result.out
-        assert nodes.processes[1].wait(30) == NEEDS_REPLACEMENT
+        assert nodes.node(1).wait_for_exit() == NEEDS_REPLACEMENT
 
 
 @pytest.mark.slow

@@ -60,7 +60,6 @@ def test_windows_clients_use_macos_cluster_across_crash(mac_nodes: Nodes) -> Non
 
     synced = set(map(int, (mac_nodes.directory / "syncs").read_text().split()))
     assert synced >= {process.pid for process in mac_nodes.processes.values()}
-    assert not any("Traceback" in mac_nodes.log(number) for number in mac_nodes.processes)
 
 
 def test_server_command_on_windows_suggests_alternative() -> None:

@@ -82,7 +82,6 @@ def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
         client.send(frames.Validate(1, "SELECT 1"))
         assert isinstance(client.response(1), frames.ValidationResult)
     assert usage.peak_mb(pid) - before < growth_mb
-    assert "Traceback" not in leader.output()
 
 
 def repeat(attack: Callable[[], None], threads: int) -> None:

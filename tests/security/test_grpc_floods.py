@@ -101,15 +101,11 @@ def leader(target: Target) -> Iterator[Node]:
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
     usage.reset_peaks([pid])
-    resident_mb, log_bytes, log_offset = (
-        usage.resident_mb(pid),
-        target.log_bytes(),
-        len(leader.output()),
-    )
+    resident_mb = usage.resident_mb(pid)
+    log_bytes = target.log_bytes()
     yield leader
     assert [wait_until(node.status, "a status")["term"] for node in nodes] == [term] * 3
     assert usage.peak_mb(pid) - resident_mb < MAX_GROWTH_MB
-    assert "Traceback" not in leader.output()[log_offset:]
     assert target.log_bytes() - log_bytes < MAX_LOG_BYTES
 
 

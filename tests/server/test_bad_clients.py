@@ -42,15 +42,12 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @contextmanager
 def other_clients_work(node: Node) -> Iterator[None]:
-    """Assert that a well-behaved client works before and after the block, and the node survives."""
+    """Assert that a well-behaved client works before and after the block."""
     with client.connect(node.url, autocommit=True, timeout=10) as connection:
         connection.execute("INSERT INTO t (y) VALUES (1)")
         yield
         connection.execute("INSERT INTO t (y) VALUES (2)")
         assert connection.execute("SELECT 1").fetchall() == [(1,)]
-    assert node.process is not None
-    assert node.process.poll() is None, node.output()
-    assert "Traceback" not in node.output(), node.output()
 
 
 class BlockedTime:

@@ -89,9 +89,7 @@ def test_node_waiting_to_bootstrap_is_not_serving_and_stops_on_sigterm(tmp_path:
     try:
         wait_until(lambda: node.status(), "a status response")
         assert health(node.address) != SERVING
-        assert node.process is not None
-        node.process.send_signal(signal.SIGTERM)
-        assert node.process.wait(15) == 0
+        assert node.end_with(signal.SIGTERM).wait(15) == 0
     finally:
         node.stop()
 
@@ -101,9 +99,7 @@ def test_stops_cleanly_on_sigint(tmp_path: Path) -> None:
     node = Node(tmp_path / "node").start()
     try:
         node.wait_until_ready()
-        assert node.process is not None
-        node.process.send_signal(signal.SIGINT)
-        assert node.process.wait(15) == 0
+        assert node.end_with(signal.SIGINT).wait(15) == 0
     finally:
         node.stop()
 
@@ -153,7 +149,7 @@ def test_notifies_systemd_when_ready_and_stopping(
             assert node.process is not None
             assert receiver.recv(100) == f"READY=1\nMAINPID={node.process.pid}".encode()
             node.wait_until_ready()
-            node.process.send_signal(signal.SIGTERM)
+            node.end_with(signal.SIGTERM)
             assert receiver.recv(100) == b"STOPPING=1"
             assert node.process.wait(15) == 0
         finally:

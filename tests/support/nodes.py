@@ -3,6 +3,8 @@
 `Cluster` is the only way to start them. A test adds `Node` objects, each with its own flags.
 Helpers for a particular kind of cluster configure a `Cluster`. For example, `Nodes` gives all nodes
 the same flags and identifies them by number.
+
+Closing a node fails if it has had an undeclared exit or error. See `incidents`.
 """
 
 from __future__ import annotations
@@ -16,20 +18,20 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Self, TypeAlias, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from raftsql_common import frames
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
-from tests.support import usage
-from tests.support.fork_server import ForkedProcess, ForkServer
+from tests.support import incidents, usage
+from tests.support.fork_server import ForkServer
+from tests.support.incidents import Monitor, Process
 from tests.support.ports import free_port, free_ports
 from tests.support.raw_client import RawClient
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 T = TypeVar("T")
-Process: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
 
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
@@ -45,6 +47,9 @@ NO_ELECTIONS: Final = (*STABLE_LEADER, "--election-timeout-ms", "60000")
 
 An election that fails at the first attempt would take a minute.
 """
+
+STOP_CODES: Final = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
+"""The exit codes after SIGTERM. The last two are those of a node that is still starting."""
 
 fork_server: ForkServer | None = None
 """The fork server that starts nodes and commands under pytest.
@@ -168,6 +173,7 @@ class Node:
         self.flags = list(flags)
         self.process: Process | None = None
         self.log = directory.with_name(directory.name + ".log")
+        self.monitor = Monitor(self.log)
 
     @property
     def url(self) -> str:
@@ -192,6 +198,19 @@ class Node:
     ) -> None:
         """Start the node with another command line, environment or working directory."""
         self.process = launch(command, self.log, environment, directory)
+        self.monitor.watch(self.process)
+
+    def expect_errors(self, *patterns: str) -> None:
+        """Declare the errors and tracebacks that contain one of these regular expressions."""
+        self.monitor.expect_errors(*patterns)
+
+    def expect_exit(self, *codes: int) -> None:
+        """Declare that the current process may exit with one of these codes."""
+        self.monitor.expect_exit(self._running(), *codes)
+
+    def expect_database_exit(self, name: str, code: int = -signal.SIGKILL) -> None:
+        """Declare that the process of a database may exit with this code."""
+        self.expect_errors(f"database {name}: the process exited with code {code};")
 
     def output(self) -> str:
         """Return everything that the node has printed, including before restarts."""
@@ -226,15 +245,24 @@ class Node:
     def is_leader(self) -> bool:
         return self.status().get("role") == "leader"
 
+    def end_with(self, number: signal.Signals) -> Process:
+        """Send a signal that ends the node, declare that exit, and return the process."""
+        process = self._running()
+        if process.poll() is None:  # The signal doesn't explain an earlier exit.
+            self.expect_exit(*([-number] if number == signal.SIGKILL else STOP_CODES))
+            process.send_signal(number)
+        return process
+
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
-        self._running().kill()
-        self.wait_for_exit()
+        self.end_with(signal.SIGKILL).wait(WAIT_TIMEOUT_SECONDS)
+        self.process = None
 
     def stop(self, seconds: float = WAIT_TIMEOUT_SECONDS) -> int:
         """Send SIGTERM, wait for the process to exit, and return its exit code."""
-        self._running().send_signal(signal.SIGTERM)
-        return self.wait_for_exit(seconds)
+        code = self.end_with(signal.SIGTERM).wait(seconds)
+        self.process = None
+        return code
 
     def pause(self) -> None:
         self._running().send_signal(signal.SIGSTOP)
@@ -243,16 +271,21 @@ class Node:
         self._running().send_signal(signal.SIGCONT)
 
     def wait_for_exit(self, seconds: float = WAIT_TIMEOUT_SECONDS) -> int:
-        """Wait for the process to exit, and return its exit code."""
+        """Wait for the process to exit by itself, and return the code for the test to check.
+
+        This declares the exit, unless a signal has caused it.
+        """
         code = self._running().wait(seconds)
+        if code >= 0:
+            self.expect_exit(code)
         self.process = None
         return code
 
     def close(self) -> None:
-        """Kill the process if it is running."""
+        """Kill the process if it is running, and check for undeclared incidents."""
         if self.process is not None:
-            kill_all([self.process])
-            self.process = None
+            self.kill()
+        incidents.check([self.monitor])
 
     def _running(self) -> Process:
         assert self.process is not None, "the node is not running"
@@ -268,6 +301,7 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.nodes: list[Node] = []
+        self._expected_errors: list[str] = []
 
     def __enter__(self) -> Self:
         return self
@@ -279,6 +313,7 @@ class Cluster:
         """Add a node without starting it."""
         directory = self.directory / (name or f"node{len(self.nodes) + 1}")
         node = Node(directory, *flags, address=address, url=url)
+        node.expect_errors(*self._expected_errors)
         self.nodes.append(node)
         return node
 
@@ -317,9 +352,18 @@ class Cluster:
             lambda: next((node for node in running if node.is_leader()), None), "a leader"
         )
 
-    def close(self) -> None:
+    def expect_errors(self, *patterns: str) -> None:
+        """Declare errors on all nodes, including future ones."""
+        self._expected_errors += patterns
         for node in self.nodes:
-            node.close()
+            node.expect_errors(*patterns)
+
+    def close(self) -> None:
+        """Kill the nodes, and check for undeclared incidents."""
+        for node in self.nodes:
+            if node.process is not None:
+                node.kill()
+        incidents.check(node.monitor for node in self.nodes)
 
 
 class Nodes:
@@ -352,9 +396,11 @@ class Nodes:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._cluster.close()
-        if self._temporary is not None:
-            self._temporary.cleanup()
+        try:
+            self._cluster.close()
+        finally:
+            if self._temporary is not None:
+                self._temporary.cleanup()
 
     @property
     def url(self) -> str:
@@ -364,6 +410,14 @@ class Nodes:
     def processes(self) -> dict[int, Process]:
         """The latest process of each node, which may have exited."""
         return {n: node.process for n, node in enumerate(self._cluster.nodes, 1) if node.process}
+
+    @property
+    def monitors(self) -> list[Monitor]:
+        return [node.monitor for node in self._cluster.nodes]
+
+    def expect_errors(self, *patterns: str) -> None:
+        """Declare errors on all nodes, including future ones."""
+        self._cluster.expect_errors(*patterns)
 
     def node(self, number: int) -> Node:
         """Return node `number`, and add it to the cluster if it is new."""
@@ -402,12 +456,11 @@ class Nodes:
 
     def kill(self, number: int) -> None:
         """Send SIGKILL to a node and wait for it to exit."""
-        kill_all([self.processes[number]])
+        self.node(number).end_with(signal.SIGKILL).wait(WAIT_TIMEOUT_SECONDS)
 
     def stop(self, number: int) -> None:
         """Send SIGTERM to a node and wait for it to exit."""
-        self.processes[number].send_signal(signal.SIGTERM)
-        self.processes[number].wait(WAIT_TIMEOUT_SECONDS)
+        self.node(number).end_with(signal.SIGTERM).wait(WAIT_TIMEOUT_SECONDS)
 
     def status(self, number: int) -> dict[str, Any]:
         return status_of(self.addresses[number - 1])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -42,6 +43,7 @@ def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path
     flags = f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}"
     assert protoc.main(["protoc", *flags, "database.proto"]) == 0
     program = shutil.copy(Path(__file__).with_name("generated_client.py"), out)
+    nodes[0].expect_exit(-signal.SIGKILL)
     arguments = str(nodes[0].status()["pid"]), *(node.address for node in nodes)
     done = subprocess.run(
         [sys.executable, program, *arguments],

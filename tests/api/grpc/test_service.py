@@ -32,7 +32,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     node.program = impatient_node.PROGRAM
     try:
         yield node.start().wait_until_ready()
-        assert "Traceback" not in node.output()
     finally:
         node.close()
 

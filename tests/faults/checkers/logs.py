@@ -15,7 +15,6 @@ from tests.faults.history import Violation
 PROBLEMS: Final = {
     "diverged": re.compile(r"\bDiverged: (.*)"),
     "lost a committed entry": re.compile(r"(cannot truncate committed entry \d+)"),
-    "stopped by itself": re.compile(r"stopping after a fatal error: (?!.*\(injected\))(.*)"),
 }
 
 

@@ -28,6 +28,7 @@ from tests.faults.soak.load import Load
 from tests.faults.soak.plot import Panel, plot
 from tests.faults.soak.samples import sample, stolen_seconds
 from tests.faults.soak.trend import Limit, Points, Trend, fit_trend
+from tests.support import incidents
 from tests.support.nodes import Nodes
 
 LOG_FLAGS: Final = ("--max-log-entries", "10000", "--log-tail-entries", "1000")
@@ -71,24 +72,12 @@ def parse_options() -> argparse.Namespace:
 
 
 class SoakNodes(Nodes):
-    """Three nodes that must keep running, and may have an injected leak."""
+    """Three nodes that may have an injected leak."""
 
     def __init__(self, leak: str = "") -> None:
         super().__init__(3, *LOG_FLAGS)
         if leak:
             self.program = (sys.executable, "-m", "tests.faults.soak.leaks", leak)
-
-    def __exit__(self, *error: object) -> None:
-        try:
-            self.check_running()
-        finally:
-            super().__exit__(*error)
-
-    def check_running(self) -> None:
-        """Fail if a node has exited. A failover hides that from the client."""
-        for number, process in self.processes.items():
-            code = process.poll()
-            assert code is None, f"node {number} exited with code {code}:\n{self.log(number)}"
 
 
 async def sample_under_load(
@@ -100,7 +89,7 @@ async def sample_under_load(
         tasks.create_task(load.run(seconds))
         while (at := time.monotonic() - started_at) < seconds:
             await asyncio.sleep(interval - at % interval)
-            nodes.check_running()
+            incidents.check(nodes.monitors)
             seen = [await asyncio.to_thread(sample, nodes, number) for number in nodes.processes]
             now = time.monotonic() - started_at
             before, stolen = stolen, stolen_seconds()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.soak.__main__ import SoakNodes, format_table, main, trends
+from tests.faults.soak.__main__ import format_table, main, trends
 from tests.faults.soak.control import compare
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import KINDS, READS, WEIGHTS, Load
@@ -122,12 +122,6 @@ def test_exit_status(
     file.write_text(json.dumps(data))
     monkeypatch.setattr("sys.argv", ["soak", "--summary", "--json", str(file)])
     assert main() == status
-
-
-@pytest.mark.e2e
-def test_fails_if_node_exits() -> None:
-    with pytest.raises(AssertionError, match="node 3 exited"), SoakNodes() as nodes:
-        nodes.kill(3)
 
 
 def test_plot_has_panel_per_measurement_and_line_per_node() -> None:
