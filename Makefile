@@ -183,7 +183,7 @@ faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug
 	$(BIN)/python -m tests.faults --injected-bugs $(if $(BUGS),--inject $(BUGS),--weak-levels) --jobs 2 \
 		--report build/faults-mutants
 
-soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
+soak: $(STAMP) ## Check for leaks and stalled jobs under steady load (SOAK_MINUTES=30)
 	$(BIN)/python -m tests.faults.soak --minutes $(SOAK_MINUTES) --json build/soak.json --plot build/soak.svg
 
 ##@ Benchmarks

@@ -3,8 +3,8 @@
 A shared host's speed varies by more than the limit within minutes, even without steal time, so the
 end of a run can't be compared with its start. Instead, the load alternates between two clusters.
 
-`python -m tests.faults.soak.control URL RATE` is the control's client. It is a new process too, so
-that a driver that slows down with age affects only the soaked side.
+`python -m tests.faults.soak.control RATE URL...` is the control's client. It is a new process too,
+so that a driver that slows down with age affects only the soaked side.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ def compare(pairs: list[Pair], name: str, limit: Limit) -> Comparison:
     return Comparison(level, excess, limit.for_level(level))
 
 
-async def alternate(load: Load, control_url: str, rate: float) -> list[Pair]:
+async def alternate(load: Load, control_urls: list[str], rate: float) -> list[Pair]:
     """Alternate between `load` and the same load on the control."""
-    command = [sys.executable, "-m", __name__, control_url, str(rate)]
+    command = [sys.executable, "-m", __name__, str(rate), *control_urls]
     client = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     assert client.stdin is not None
     assert client.stdout is not None
@@ -66,13 +66,13 @@ async def alternate(load: Load, control_url: str, rate: float) -> list[Pair]:
     return pairs[WARM_UP_PAIRS:]
 
 
-async def run_client(url: str, rate: float) -> None:
+async def run_client(urls: list[str], rate: float) -> None:
     """Run the load once for each line of input, and print its latencies."""
-    async with Load(url, rate) as load:
+    async with Load(urls, rate) as load:
         while await asyncio.to_thread(sys.stdin.readline):
             await load.run(LOAD_SECONDS)
             print(json.dumps(load.latencies()), flush=True)
 
 
 if __name__ == "__main__":
-    asyncio.run(run_client(sys.argv[1], float(sys.argv[2])))
+    asyncio.run(run_client(sys.argv[2:], float(sys.argv[1])))

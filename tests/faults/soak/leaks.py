@@ -1,12 +1,8 @@
-"""Leaks that are injected into nodes to verify that the soak test detects them.
-
-`python -m tests.faults.soak.leaks NAME serve ...` runs the server with the named leak.
-"""
+"""Leaks that are injected into nodes to verify that the soak test detects them."""
 
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable
 from typing import Any, Final
@@ -61,15 +57,3 @@ def latency() -> None:
 
 
 LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk, "latency": latency}
-
-
-def main(arguments: list[str]) -> int:
-    """Inject the leak, and run the server."""
-    LEAKS[arguments[0]]()
-    from raftsql.cli.main import main as raftsql_main
-
-    return raftsql_main(arguments[1:])
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -31,8 +31,10 @@ Latencies = dict[str, float]
 class Load:
     """The clients of the soak test, and their latencies since the last sample."""
 
-    def __init__(self, url: str, rate: float) -> None:
-        self._url, self._interval = url, CLIENTS / rate
+    def __init__(self, urls: list[str], rate: float) -> None:
+        """Divide the clients evenly among the databases at `urls`."""
+        self._urls = urls
+        self._interval = CLIENTS / rate
         self._connections: list[Any] = []
         self._rngs = [random.Random(f"soak {number}") for number in range(CLIENTS)]
         self._offsets = [rng.uniform(0, self._interval) for rng in self._rngs]
@@ -40,18 +42,20 @@ class Load:
         self._latencies: dict[str, list[float]] = {}
 
     async def __aenter__(self) -> Self:
-        await self._prepare()
-        self._connections = [await self._connection() for _ in range(CLIENTS)]
+        for url in self._urls:
+            await self._prepare(url)
+        urls = (self._urls[number % len(self._urls)] for number in range(CLIENTS))
+        self._connections = [await self._connection(url) for url in urls]
         return self
 
     async def __aexit__(self, *_: object) -> None:
         for connection in self._connections:
             await connection.close()
 
-    async def _prepare(self) -> None:
+    async def _prepare(self, url: str) -> None:
         """Create the tables, and fill them to their steady-state size."""
         rng = random.Random("soak")
-        async with await self._connection() as connection:
+        async with await self._connection(url) as connection:
             await connection.executescript(SCHEMA)
             accounts = [(number, 1000, _text(rng)) for number in range(ROWS)]
             await connection.executemany("INSERT INTO account VALUES(?, ?, ?)", accounts)
@@ -62,8 +66,8 @@ class Load:
             queued = [(slot % CLIENTS, _text(rng)) for slot in range(ROWS)]
             await connection.executemany("INSERT INTO queue(client, body) VALUES(?, ?)", queued)
 
-    async def _connection(self) -> Any:
-        return await raftsql.AsyncConnection.connect(self._url, autocommit=True, timeout=TIMEOUT_S)
+    async def _connection(self, url: str) -> Any:
+        return await raftsql.AsyncConnection.connect(url, autocommit=True, timeout=TIMEOUT_S)
 
     async def run(self, seconds: float) -> None:
         """Run the operations that are due within `seconds`. Any error ends the run."""
@@ -109,7 +113,7 @@ async def _update(connection: Any, client: int, rng: random.Random) -> None:
 
 async def _replace(connection: Any, client: int, rng: random.Random) -> None:
     sql = "INSERT OR REPLACE INTO event(slot, client, body) VALUES(?, ?, ?)"
-    await connection.execute(sql, (rng.randrange(ROWS), client, _text(rng)))
+    await connection.execute(sql, (rng.randrange(ROWS), rng.randrange(CLIENTS), _text(rng)))
 
 
 async def _queue(connection: Any, client: int, rng: random.Random) -> None:

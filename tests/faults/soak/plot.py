@@ -13,7 +13,7 @@ COLUMNS: Final = 2
 LEFT: Final = 52
 TOP: Final = 26
 BOTTOM: Final = 22
-COLORS: Final = ("#1f6feb", "#d1242f", "#1a7f37", "#9a6700", "#8250df")
+COLORS: Final = ("#1f6feb", "#d1242f", "#1a7f37", "#9a6700", "#8250df", "#57606a")
 
 Panel = tuple[str, dict[str, Points]]
 """The title of a panel, and its lines by name."""
@@ -64,6 +64,6 @@ def _panel(name: str, lines: dict[str, Points]) -> str:
         path = "L".join("{} {}".format(*coordinates(*point)) for point in values)
         color = COLORS[number % len(COLORS)]
         elements.append(f'<path d="M{path}" fill="none" stroke="{color}" stroke-width="1.3"/>')
-        x = right - 62 * (len(lines) - number)
+        x = right - 50 * (len(lines) - number)
         elements.append(f'<text x="{x}" y="16" fill="{color}">{escape(line)}</text>')
     return "".join(elements)

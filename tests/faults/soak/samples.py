@@ -1,45 +1,52 @@
-"""Samples a node's process, files and metrics for the soak test."""
+"""Samples the nodes' processes, files and metrics for the soak test."""
 
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from urllib.request import urlopen
 
-from raftsql_proto import admin_pb2
-from raftsql_shell.output import CommandError
-from tests.support.nodes import Nodes, call_admin
+from prometheus_client.parser import text_string_to_metric_families
+
+from raftsql_common.routing import DIRECTORY, MAIN
+from tests.faults.soak.cluster import DATABASES, SECOND, SoakCluster
+from tests.faults.soak.jobs import COMPACTION
 from tests.support.usage import cpu_seconds, resident_mb
 
 MB: Final = 1_000_000
-METRICS_TIMEOUT_S: Final = 5.0
-METRIC_PATTERNS: Final = {
-    "compactions": r"^raftsql_raft_log_compactions_total (\S+)",
-    "full_collections": r'^python_gc_collections_total\{generation="2"\} (\S+)',
-    "sessions": r"^raftsql_sessions (\S+)",
-    "waiting": r"^raftsql_pending_writes (\S+)",
-}
-"""Regular expressions that extract the sampled values from a node's metrics."""
-
-Sample = dict[str, float]
+METRICS_TIMEOUT_S: Final = 30.0
+COMPACTIONS: Final = "raftsql_raft_log_compactions_total"
+JOB_SUCCESSES: Final = "raftsql_job_successes_total"
 
 
-def sample(nodes: Nodes, number: int) -> Sample:
-    """Return the current measurements of a node."""
-    pid, directory = nodes.processes[number].pid, nodes.directory / f"node{number}"
+def sample(cluster: SoakCluster) -> dict[str, Any]:
+    """Return the resources of each process and of the archive, and the counters of the jobs."""
+    resources = {"archive": {"archive_files": _count_files(cluster.directory / "archive")}}
+    for number, node in enumerate(cluster.nodes, 1):
+        (lock,) = node.directory.glob(f"{DIRECTORY}/*/lock")
+        resources[f"{MAIN} {number}"] = _resources(node.directory)
+        resources[f"{SECOND} {number}"] = _resources(lock.parent)
+    counters = [_job_counters(url) for url in cluster.metrics_urls.values()]
+    jobs = {database: [node[database] for node in counters] for database in DATABASES}
+    return {"resources": resources, "jobs": jobs}
+
+
+def _resources(directory: Path) -> dict[str, float]:
+    """Measure a data directory, and the process that has locked it."""
+    pid = int((directory / "lock").read_text())
     sizes = dict(_sizes(directory))
-    values = {
+    return {
         "memory_mb": resident_mb(pid),
-        "handles": float(len(os.listdir(f"/proc/{pid}/fd"))),
-        "threads": float(len(os.listdir(f"/proc/{pid}/task"))),
+        "handles": len(os.listdir(f"/proc/{pid}/fd")),
+        "threads": len(os.listdir(f"/proc/{pid}/task")),
         "cpu_seconds": cpu_seconds(pid),
         "disk_mb": sum(sizes.values()) / MB,
         "journal_mb": sum(size for path, size in sizes.items() if "journal" in path.parts) / MB,
         "wal_mb": sum(size for path, size in sizes.items() if path.name.endswith("-wal")) / MB,
     }
-    return values | _read_metrics(nodes.addresses[number - 1])
 
 
 def stolen_seconds() -> float:
@@ -52,24 +59,28 @@ def stolen_seconds() -> float:
 
 
 def _sizes(directory: Path) -> Iterator[tuple[Path, int]]:
-    """Yield the disk use of each file. Skip files that are deleted during the scan."""
-    for path in directory.rglob("*"):
-        try:
-            stat = path.stat()
-        except FileNotFoundError:
-            continue
-        if path.is_file():
-            yield path, stat.st_blocks * 512
+    """Yield the disk use of one database's files. Skip files that are deleted during the scan."""
+    for parent, directories, files in os.walk(directory):
+        if DIRECTORY in directories:
+            directories.remove(DIRECTORY)
+        for path in (Path(parent, name) for name in files):
+            with suppress(FileNotFoundError):
+                yield path, path.stat().st_blocks * 512
 
 
-def _read_metrics(address: str) -> Sample:
-    try:
-        response = call_admin(address, "Metrics", admin_pb2.MetricsRequest(), METRICS_TIMEOUT_S)
-    except CommandError:
-        return {}
-    values = {}
-    for name, pattern in METRIC_PATTERNS.items():
-        match = re.search(pattern, response["text"], re.MULTILINE)
-        if match:
-            values[name] = float(match[1])
-    return values
+def _count_files(directory: Path) -> float:
+    return sum(len(directories) + len(files) for _, directories, files in os.walk(directory))
+
+
+def _job_counters(url: str) -> dict[str, dict[str, int]]:
+    """Return the number of runs on one node, by database and job."""
+    with urlopen(url, timeout=METRICS_TIMEOUT_S) as response:
+        lines = response.read().decode().splitlines()
+    # Parsing all metrics would delay the clients, which run in this process.
+    text = "\n".join(line for line in lines if line.startswith((COMPACTIONS, JOB_SUCCESSES)))
+    counters: dict[str, dict[str, int]] = {database: {} for database in DATABASES}
+    for family in text_string_to_metric_families(text):
+        for metric in family.samples:
+            job = COMPACTION if metric.name == COMPACTIONS else metric.labels["name"]
+            counters[metric.labels.get("database", MAIN)][job] = int(metric.value)
+    return counters

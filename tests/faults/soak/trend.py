@@ -8,7 +8,7 @@ limit.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import combinations, pairwise
 from statistics import fmean, median
@@ -31,6 +31,8 @@ class Limit:
 
     fraction: float
     amount: float
+    level: Callable[[Iterable[float]], float] = fmean
+    """Reduces a block of samples to one value. `min` ignores what is held only temporarily."""
 
     def for_level(self, median_value: float) -> float:
         return max(self.fraction * median_value, self.amount)
@@ -64,17 +66,19 @@ def fit_trend(points: Points, limit: Limit) -> Trend:
     values = [value for _, value in warm]
     median_value = median(values)
     seconds = warm[-1][0] - warm[0][0]
-    slope = _slope(_blocks(warm))
+    slope = _slope(_blocks(warm, limit))
     growth = min(slope * seconds, max(values) - min(values))
     return Trend(median_value, growth, limit.for_level(median_value), slope * SECONDS_PER_HOUR)
 
 
-def _blocks(points: Points) -> list[tuple[float, float]]:
-    """Split the points into equal blocks, and return the mean time and value of each."""
+def _blocks(points: Points, limit: Limit) -> list[tuple[float, float]]:
+    """Split the points into equal blocks, and return the mean time and level of each."""
     count = min(BLOCKS, len(points))
     cuts = [len(points) * at // count for at in range(count + 1)]
     parts = [points[begin:end] for begin, end in pairwise(cuts)]
-    return [(fmean(at for at, _ in part), fmean(value for _, value in part)) for part in parts]
+    return [
+        (fmean(at for at, _ in part), limit.level(value for _, value in part)) for part in parts
+    ]
 
 
 def _slope(points: Points) -> float:

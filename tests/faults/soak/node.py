@@ -1,0 +1,57 @@
+"""The entry point of a soaked node: the real server, with short intervals and small thresholds.
+
+`python -m tests.faults.soak.node LEAK serve ...` runs a node. LEAK may be empty. The node starts
+the process of its second database in the same way, with nothing after LEAK.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any, Final
+from unittest.mock import patch
+
+from raftsql.cli import main as cli
+from tests.faults.soak.leaks import LEAKS
+
+CONSTANTS: Final = {
+    "raftsql.auth.authenticator.TOKEN_SECONDS": 30,
+    "raftsql.backup.archiver.BASE_SECONDS": 10,
+    "raftsql.backup.listing.SEGMENTS_PER_DIRECTORY": 10,
+    "raftsql.replica.checkpoints.rules.MAX_WAL_BYTES": 2 << 20,
+    "raftsql.replica.checkpoints.rules.MAX_WAL_FILE_BYTES": 6 << 20,
+    "raftsql.replica.maintenance.EXPIRY_INTERVAL_MS": 5_000,
+    "raftsql.replica.reads.worker_pool.IDLE_MS": 3_000,
+    "raftsql.storage.journal.SEGMENT_BYTES": 1 << 20,
+}
+"""The values that have no setting. Every cycle must be short, or it would look like growth."""
+
+ARCHIVE_RETENTION_SECONDS: Final = 15
+
+
+def program(leak: str) -> tuple[str, ...]:
+    return sys.executable, "-m", "tests.faults.soak.node", leak
+
+
+def main(leak: str, *arguments: str) -> int:
+    os.environ.update(cli._GRPC_ENVIRONMENT)  # The patches import gRPC before `main` can do this.
+    for name, value in CONSTANTS.items():
+        patch(name, value).start()
+    # Other modules copy some of the constants on import.
+    from raftsql.backup.archiver import Archiver
+    from raftsql.databases import child
+
+    class ForgetfulArchiver(Archiver):
+        def __init__(self, *positional: Any, **options: Any) -> None:
+            options["keep_seconds"] = ARCHIVE_RETENTION_SECONDS
+            super().__init__(*positional, **options)
+
+    patch("raftsql.backup.archiver.Archiver", ForgetfulArchiver).start()
+    patch("raftsql.databases.supervisor.COMMAND", program(leak)).start()
+    if leak:
+        LEAKS[leak]()
+    return cli.main(list(arguments)) if arguments else child.main()
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
