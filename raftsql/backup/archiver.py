@@ -62,7 +62,7 @@ IDLE_ENTRIES: Final = 10_000
 """Number of entries that triggers an upload even if none of the entries changes data."""
 
 ON_ERROR: Final = OnError(
-    expected=(BackupError, JobCancelled, StorageError, apsw.Error, OSError),
+    expected=(BackupError, StorageError, apsw.Error, OSError),
     advice="Check that this node can read, write and delete files in archive_to",
 )
 
@@ -167,6 +167,8 @@ class Archiver:
         while is_full:
             try:
                 is_full = await self._threads.run(self._send_segment)
+            except JobCancelled:
+                return  # A restore is replacing the database. The next run uploads the entries.
             except EntriesCompacted:
                 log.warning(
                     "entries after %d were compacted before they were archived; starting over with"
