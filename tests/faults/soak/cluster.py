@@ -21,6 +21,9 @@ from tests.support.ports import free_ports
 SECOND: Final = "second"
 DATABASES: Final = (MAIN, SECOND)
 CREATE_SECONDS: Final = 120.0
+ENVIRONMENT: Final = {"MALLOC_ARENA_MAX": "2"}
+"""glibc keeps freed memory in up to eight arenas per core. The jobs' threads would fill them one by
+one, for longer than the warm-up."""
 FLAGS: Final = (
     "--max-log-entries=3000",
     "--log-tail-entries=1000",
@@ -74,6 +77,8 @@ def running_cluster(leak: str) -> Iterator[SoakCluster]:
     # The process of a database may briefly outlive its node, and still create a file.
     temporary = TemporaryDirectory(prefix="soak-", ignore_cleanup_errors=True)
     with temporary as directory, SoakCluster(Path(directory), leak) as cluster:
+        for node in cluster.nodes:
+            node.launch(node.command(), os.environ | ENVIRONMENT)
         cluster.start()
         request = CreateDatabaseRequest(name=SECOND)
         call_admin(cluster.nodes[0].url, "CreateDatabase", request, CREATE_SECONDS)

@@ -40,6 +40,9 @@ def main(leak: str, *arguments: str) -> int:
     # Other modules copy some of the constants on import.
     from raftsql.backup.archiver import Archiver
     from raftsql.databases import child
+    from raftsql.sql import tree
+
+    tree.load()  # A follower may first need the parser at any time, and then grows by 30 MB.
 
     class ForgetfulArchiver(Archiver):
         def __init__(self, *positional: Any, **options: Any) -> None:

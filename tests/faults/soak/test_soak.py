@@ -44,12 +44,13 @@ def test_detects_slow_leak_under_noise() -> None:
 
 @pytest.mark.parametrize("start", range(500, 1800, 100))
 def test_one_more_thread_is_within_limit_of_one(start: int) -> None:
-    assert fit_trend(series(lambda at: 16 + (at >= start)), Limit(0.03, 1)).is_flat
+    threads = series(lambda at: 16 + (at >= start) + (at % 35 == 0))  # Some are temporary.
+    assert fit_trend(threads, Limit(0.03, 1, min)).is_flat
 
 
 def test_detects_two_more_threads() -> None:
     threads = series(lambda at: 16 + (at >= 900) + (at >= 1350))
-    assert not fit_trend(threads, Limit(0.03, 1)).is_flat
+    assert not fit_trend(threads, Limit(0.03, 1, min)).is_flat
 
 
 def test_minimum_separates_leaked_handles_from_temporary_ones() -> None:

@@ -45,7 +45,7 @@ class Trend:
     median_value: float
     """The median of the samples."""
     growth: float
-    """The rise of the fitted line from its start to its end, but at most the range of the samples.
+    """The rise of the fitted line, but at most that from the lowest sample to the highest block.
 
     A line through a single step, such as a thread that starts on first use, overshoots the step.
     """
@@ -66,8 +66,9 @@ def fit_trend(points: Points, limit: Limit) -> Trend:
     values = [value for _, value in warm]
     median_value = median(values)
     seconds = warm[-1][0] - warm[0][0]
-    slope = _slope(_blocks(warm, limit))
-    growth = min(slope * seconds, max(values) - min(values))
+    blocks = _blocks(warm, limit)
+    slope = _slope(blocks)
+    growth = min(slope * seconds, max(level for _, level in blocks) - min(values))
     return Trend(median_value, growth, limit.for_level(median_value), slope * SECONDS_PER_HOUR)
 
 
