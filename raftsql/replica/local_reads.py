@@ -62,14 +62,16 @@ class LocalReads:
     def _check(self) -> None:
         replica_loop = self._replica_loop
         replica = replica_loop.replica
-        # While a backup or a checksum holds a read view, a pause would not let the WAL restart.
-        is_paused = (
+        # While a backup, a checksum or one of the node's clients holds the oldest read view, a
+        # pause would not let the WAL restart.
+        is_large = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle
         )
+        self._check_for_stuck_reader(is_large)
+        is_paused = is_large and not self._is_held_by_client()
         is_usable = not (is_paused or replica.suspended or replica.node.removed)
         timeout_ms = replica_loop.timeout_policy.defaults.statement_ms
         self._shared.publish(self._current_at() if is_usable else None, timeout_ms)
-        self._check_for_stuck_reader(is_paused)
         replica.node.expect_readers()  # The node can't tell whether other processes are reading.
         replica.reads.refresh_commit_index()
         replica_loop.wake_if_due()
@@ -84,17 +86,25 @@ class LocalReads:
         age = (age_ms + 1) / 1000  # The age was rounded down.
         return Instant(monotonic - age, wall - age)
 
-    def _check_for_stuck_reader(self, is_paused: bool) -> None:
+    def _is_held_by_client(self) -> bool:
+        """Return whether the checkpoint is stalled at one of the node's own read views."""
+        views = self._replica_loop.read_executor.pool.views
+        blockage = self._replica_loop.checkpoints.blockage
+        return (
+            blockage is not None and blockage.repeats > 0 and not self._own_views.isdisjoint(views)
+        )
+
+    def _check_for_stuck_reader(self, is_large: bool) -> None:
         """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
 
-        The checkpoint is stalled if it keeps stopping at the same page during a pause. Only a read
+        The checkpoint is stalled if it keeps stopping at the same page of a large WAL. Only a read
         view that was open when the checkpoint first stopped there can be the cause. The node
         therefore records its own views at that time, and counts blocked restarts only after all
         of those views have closed. A busy node always has newer views, which don't matter.
         """
         replica_loop = self._replica_loop
         blockage = replica_loop.checkpoints.blockage
-        if blockage is None or not is_paused:
+        if blockage is None or not is_large:
             self._blocked_at = None
             return
         views = replica_loop.read_executor.pool.views

@@ -18,6 +18,7 @@ import pytest
 
 import raftsql
 from raftsql.replica.local_reads import PAUSE_WAL_BYTES
+from raftsql_common.replica_status import STATUS_FILE
 from tests.support import nodes as real_nodes
 from tests.support.local_reads import LOCAL_READS, read_locally
 from tests.support.nodes import Cluster, Node
@@ -109,6 +110,21 @@ def test_node_stops_long_query_that_blocks_wal_restart(cluster):
             wait_until(lambda: reader.interrupt() or query.done(), "the end of the query")
         assert read_locally(writer, QUERY) == [(1,)]
     assert "repair" not in node.output()
+
+
+def test_idle_result_on_the_node_does_not_pause_local_reads(cluster):
+    node = cluster.bootstrap(*LOCAL_READS)
+    endless = "WITH n(i) AS (SELECT a FROM t UNION ALL SELECT i FROM n) SELECT i FROM n"
+    with connect(node) as local, raftsql.connect(node.url, autocommit=True) as remote:
+        create_tables(local)
+        result = remote.execute(endless)
+        for _ in range(4):
+            local.execute(WAL_WRITE)
+        status, versions = node.directory / STATUS_FILE, set()
+        wait_until(lambda: versions.add(status.read_bytes()) or len(versions) > 3, "new statuses")
+        assert read_locally(local, QUERY) == [(1,)]
+        assert wal_bytes(node) > PAUSE_WAL_BYTES
+        result.close()
 
 
 def test_node_evicts_stuck_reader(cluster):
