@@ -216,11 +216,12 @@ class ChildServer(NodeServer):
             summary.ready = False
             summary.problem = summary.problem or "the node is catching up, and doesn't vote yet"
         admins = inherited_admins(self.database.state.access)
-        if not plan.has_admins(admins):
-            summary.problem = summary.problem or (
+        if summary.ready and not plan.has_admins(admins):
+            pending = (
                 "a change of the administrators of main is pending, so the former administrators"
                 " and passwords still work"
             )
+            summary.problem = "; ".join(filter(None, (pending, summary.problem)))
         is_copying = self.is_fetching_snapshot or bool(lacks_vote and status.leader)
         return Report(summary, hosts, admins, status.passwords_to_reencrypt, is_copying)
 
