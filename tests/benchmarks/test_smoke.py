@@ -34,8 +34,8 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     assert results.median("django-checkout", LOOPBACK, LOGIN_CONCURRENT) is not None
     assert results.median(plan.CRASH, LOOPBACK, RAFTSQL) is not None
     assert results.median(plan.SWITCHOVER, LOOPBACK, RAFTSQL) is not None
-    assert "failed" not in report.read_capacity(results)
-    assert all(each.title in report.statement_classes(results) for each in plan.orm_classes())
+    for scenario in plan.orm_reads(), plan.orm_page(), *plan.orm_classes():
+        assert results.median(scenario.name, LOOPBACK, scenario.systems[0]) is not None
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
     assert list(tmp_path.iterdir()) == [output]
