@@ -36,7 +36,9 @@ class BarrierReads(Workload):
 
     async def run_client(self, client: int, connection: Any) -> None:
         """Run one of the four clients until `stopped` is set, and close its connection."""
-        steps = self._write, self._write_or_read, self._barrier_or_read, self._read_stale
+        # Quorum barriers are checked while clocks stall, which max_staleness doesn't tolerate.
+        fourth = self._barrier_or_read if self.level == "quorum" else self._read_stale
+        steps = self._write, self._write_or_read, self._barrier_or_read, fourth
         rng = self.rng(client)
         connection.bookmark = self._bookmark
         while not self.stopped:
