@@ -265,6 +265,7 @@ async def test_feeds_watchdog_while_database_opens(
         raise OSError("the test is over")
 
     monkeypatch.setattr(server, "start", open_slowly)
+    monkeypatch.setattr(serve.logs, "configure", lambda *_: None)  # It would outlast the test.
     with receiver:
         await serve._serve(server.settings, None, lambda _: server)
     assert received == [b"WATCHDOG=1"] * 3
