@@ -16,7 +16,7 @@ import pytest
 
 from raftsql.api.http.api import ENDPOINTS
 from raftsql.api.http.hrana import STATELESS
-from raftsql.session.sql.limits import MAX_REQUEST_BYTES
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES, MAX_STORED_STATEMENTS
 from raftsql_driver.sql.statements import numbered_parameters
 from tests.api.http.client import Client, execute, rows, statement
 from tests.support.nodes import Node
@@ -463,8 +463,8 @@ def test_stored_sql_lives_in_stream_until_closed(client: Client) -> None:
         by_number, {"type": "close_sql", "sql_id": 1}, by_number, baton=baton
     )
     assert (rows(actual), missing["code"], baton) == ([["42"]], "SQL_NOT_FOUND", STATELESS)
-    long = stored | {"sql": "x" * 600_000}
-    assert client.pipeline(long)[1][0]["code"] == "SQL_STORE_FULL"
+    many = [stored | {"sql_id": number} for number in range(MAX_STORED_STATEMENTS + 1)]
+    assert client.pipeline(*many)[1][-1]["code"] == "SQL_STORE_FULL"
 
 
 @pytest.mark.e2e

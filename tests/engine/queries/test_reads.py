@@ -24,6 +24,7 @@ from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.raft.messages import Position
 from raftsql.replica.reads import worker_pool
+from raftsql.replica.reads.worker_pool import MAX_CURSORS
 from raftsql.replica.requests import Read
 from raftsql.sql.allowlist import GET_PRAGMAS
 from raftsql.sql.commands import (
@@ -359,7 +360,8 @@ def test_read_view_is_stable_across_statements(readers: Readers, writer: apsw.Co
 def test_read_view_limits_cursors_and_closes_them(readers: Readers) -> None:
     view = readers.open_read_view()
     cursors = [
-        remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view)) for _ in range(8)
+        remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view))
+        for _ in range(MAX_CURSORS)
     ]
     with pytest.raises(Rejected):
         readers.read("SELECT 1", view=view)
