@@ -3,10 +3,12 @@
 `docs/internals/driver-protocol.md` is the specification. A client process keeps one connection (a
 "stream") to a node for all its database connections. The client sends `PREAMBLE`, and then both
 sides send messages. A message is a 4-byte big-endian length followed by a msgpack array of frames.
-Each frame is an array that starts with its tag. Readers use the default for missing fields. A
-client ignores unknown trailing fields, and a node rejects them. Frames use msgpack instead of
-protobuf because a small request is ten times cheaper to encode and decode, and because rows are
-encoded only once.
+Each frame is a map of its tag and its fields. Frames use msgpack instead of protobuf because a
+small request is ten times cheaper to encode and decode, and because rows are encoded only once.
+
+**New fields.** A sender omits the fields that have their defaults, and a receiver rejects a frame
+with a field that it doesn't know. A new field therefore works with an older peer until it is used,
+and then fails only its own request. See `_Extensible` and `Unreadable`.
 
 **Handshake.** The client sends `Hello` and receives `Welcome`. If `Hello` contains a user name
 instead of a token, the node first sends a `Challenge`, and the client responds with a `Proof`.
@@ -22,8 +24,8 @@ resend a write with that number or a lower number, which lets the cluster discar
 those writes.
 
 - If there is no response, or the response is `OUTCOME_UNKNOWN`, resend the write to any node with
-  the same session and sequence number until a `Result` arrives. Any other `ErrorResponse` only
-  means that *this* attempt wrote nothing.
+  the same session and sequence number until a `Result` arrives. After `UNREADABLE_RESPONSE`, the
+  outcome stays unknown. Any other `ErrorResponse` only means that *this* attempt wrote nothing.
 - If the first attempt fails with `SESSION_UNKNOWN`, open a new session and resend the write. If an
   earlier attempt may have reached the cluster, the outcome of the write is unknown.
 - A client that abandons a write still acknowledges its sequence number.
@@ -60,6 +62,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from raftsql_common.value_count import check_value_count
+
 PROTOCOL: Final = 1
 """The protocol version. A node rejects a client whose version it doesn't support."""
 
@@ -89,7 +93,7 @@ Parameters = list[Value] | dict[str, Value] | None
 
 MAX_NUMBER: Final = (1 << 63) - 1
 Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
-"""A count or an ID. A node closes the stream if a value is out of range, so that an invalid
+"""A count or an ID. A node rejects the frame if a value is out of range, so that an invalid
 value never reaches the Raft log."""
 Integer = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 """A signed 64-bit integer, as stored by SQLite."""
@@ -97,9 +101,10 @@ Trace = Annotated[str, msgspec.Meta(max_length=600)]
 """The trace context of a request: a W3C `traceparent`, optionally followed by a space and the
 `tracestate`. Empty if the request is not traced."""
 MESSAGE_BYTES: Final = 1 << 20
-"""Maximum total size of the variable-length fields, such as SQL, in a message that batches several
-frames. Even with the fixed-size fields of `MAX_FRAMES` frames added, such a message stays within
-`MAX_BATCH_BYTES`."""
+"""Target size of a message that batches several frames. It is far enough below `MAX_BATCH_BYTES`
+that the size of a `Run` can be estimated."""
+_RUN_BYTES: Final = 256
+"""The estimated size of a `Run` without its body and its trace."""
 # One byte of a message can decode to a hundred bytes of list in memory, so every list has a maximum
 # length. The decoder checks the length before it reads the items.
 MAX_FRAMES: Final = 16_384
@@ -184,28 +189,33 @@ KEEP_CHILD_ROWS: Final = "/* raftsql:keep_child_rows */"
 the comment also works inside a transaction."""
 
 
-class _Strict(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The base class of the structures that clients send.
+class _Extensible(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A structure to which a release may add fields. It is encoded as a map.
 
-    Unknown fields are rejected, because a node would block while skipping millions of fields.
+    A new field needs a default that means the earlier behavior. msgspec recognizes a default by
+    identity, so use None, False, 0, an empty string or a member of an enum.
     """
 
 
-class Statement(_Strict, frozen=True):
+class _Fixed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A structure that can't gain fields, because nodes store it. It is encoded as an array."""
+
+
+class Statement(_Fixed, frozen=True):
     """One statement and its parameters: a list for `?`, a mapping for `:name`."""
 
     sql: str
     parameters: Parameters = None
 
 
-class Many(_Strict, frozen=True):
+class Many(_Fixed, frozen=True):
     """One statement, and one row of parameters for each execution."""
 
     sql: str
     rows: Annotated[list[list[Value] | dict[str, Value]], msgspec.Meta(max_length=MAX_STATEMENTS)]
 
 
-class Timeouts(_Strict, frozen=True):
+class Timeouts(_Extensible, frozen=True):
     """A connection's statement, transaction and idle timeouts. 0 selects the server's default.
 
     Any user can lower the timeouts. A user who may change the schema can also raise the timeouts,
@@ -229,11 +239,27 @@ TIMEOUT_PRAGMAS: Final = {
 """Maps each timeout PRAGMA to its field in `Timeouts`. A node responds to such a PRAGMA with the
 timeout that is in effect."""
 
+UNSET_TIMEOUTS: Final = Timeouts()
+
+
+class StatementOptions(_Extensible, frozen=True, kw_only=True, gc=False):
+    """How a statement runs. The value travels as a whole from the driver to the replica."""
+
+    settings: Annotated[int, msgspec.Meta(ge=0, le=sum(Settings))] = Settings.FOREIGN_KEYS.value
+    """The connection's `Settings`, as a plain integer, because operations on flags are slow."""
+    consistency: Consistency = Consistency.LINEARIZABLE
+    max_staleness_ms: Number = 0
+    """Maximum age of the data for a stale read in milliseconds, or 0 for no limit."""
+    timeouts: Timeouts = UNSET_TIMEOUTS
+
+
+DEFAULT_OPTIONS: Final = StatementOptions()
+
 
 # Client frames.
 
 
-class Hello(_Strict, frozen=True, tag=0):
+class Hello(_Extensible, frozen=True, tag=0):
     """The first frame of a stream."""
 
     protocol: int
@@ -255,8 +281,11 @@ class Hello(_Strict, frozen=True, tag=0):
     """The database that the client has selected. See `routing`."""
 
 
-class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
-    """A request to execute SQL. The node determines whether the SQL reads or writes."""
+class Run(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True, tag=1):
+    """A request to execute SQL. The node determines whether the SQL reads or writes.
+
+    It is encoded like an `_Extensible`, but is not frozen, because the driver reuses it in retries.
+    """
 
     id: Number
     """The request ID, which the response repeats. Unique among the client's requests in flight."""
@@ -267,14 +296,11 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     sequence: Number = 0
     acknowledged: Number = 0
     """The sequence number up to which all writes have finished and will not be resent."""
-    settings: int = 1
-    consistency: int = 0
+    options: StatementOptions = DEFAULT_OPTIONS
     timeout_ms: Number = 0
     """Milliseconds that the client will wait for the response, or 0 for no limit."""
     token: Number = 0
     """The highest log index whose effects this connection has seen."""
-    max_staleness_ms: Number = 0
-    """Maximum age of the data for a stale read in milliseconds, or 0 for no limit."""
     transaction: Number = 0
     """The transaction number chosen by the client, or 0 outside a transaction."""
     begin: int = 0
@@ -288,7 +314,6 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     user: Number = 0
     """In a forwarded request, the ID of the user who sent it."""
     trace: Trace = ""
-    timeouts: Timeouts | None = None
     max_term: Number = 0
     """The last Raft term in which the statement may be executed, or 0 for any term. Instead of
     executing the statement, a leader with a later term returns the stored result of an earlier
@@ -299,7 +324,7 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     forwarding it."""
 
 
-class Fetch(_Strict, frozen=True, tag=2):
+class Fetch(_Extensible, frozen=True, tag=2):
     """A request for the next page of a result."""
 
     id: Number
@@ -311,13 +336,13 @@ class Fetch(_Strict, frozen=True, tag=2):
     idle timeout, even if the query ran before the transaction began."""
 
 
-class Release(_Strict, frozen=True, tag=3):
+class Release(_Extensible, frozen=True, tag=3):
     """A notice that the client doesn't need a cursor's remaining rows. There is no response."""
 
     cursor: Number
 
 
-class Cancel(_Strict, frozen=True, tag=4):
+class Cancel(_Extensible, frozen=True, tag=4):
     """A request to cancel an earlier request that is still in flight.
 
     The canceled request still gets a response, which is either its result, CANCELLED or
@@ -331,7 +356,7 @@ class Interrupt(Cancel, frozen=True, tag=4):
     """A `Cancel` after which the driver keeps waiting for the canceled request's response."""
 
 
-class OpenWriteSession(_Strict, frozen=True, tag=5):
+class OpenWriteSession(_Extensible, frozen=True, tag=5):
     """A request to open a session for exactly-once writes.
 
     A retry with the same nonce returns the same session.
@@ -345,7 +370,7 @@ class OpenWriteSession(_Strict, frozen=True, tag=5):
     """In a forwarded request, the ID of the user who sent it."""
 
 
-class Commit(_Strict, frozen=True, tag=6):
+class Commit(_Extensible, frozen=True, tag=6):
     """A request to commit a transaction."""
 
     id: Number
@@ -362,14 +387,14 @@ class Commit(_Strict, frozen=True, tag=6):
     the leader rolls back. A frame that was rejected before it reached the leader doesn't count."""
 
 
-class Rollback(_Strict, frozen=True, tag=7):
+class Rollback(_Extensible, frozen=True, tag=7):
     """A request to roll back a transaction. It also succeeds if the transaction doesn't exist."""
 
     id: Number
     transaction: Number
 
 
-class Validate(_Strict, frozen=True, tag=8):
+class Validate(_Extensible, frozen=True, tag=8):
     """A request to validate a statement without executing it."""
 
     id: Number
@@ -377,19 +402,19 @@ class Validate(_Strict, frozen=True, tag=8):
     strict: bool = False
 
 
-class CloseWriteSession(_Strict, frozen=True, tag=9):
+class CloseWriteSession(_Extensible, frozen=True, tag=9):
     """A notice that the client will not use its session again. There is no response."""
 
     session: Number
 
 
-class Proof(_Strict, frozen=True, tag=10):
+class Proof(_Extensible, frozen=True, tag=10):
     """The response to a `Challenge`, computed by `raftsql_common.scram`."""
 
     proof: bytes
 
 
-class Watch(_Strict, frozen=True, tag=11):
+class Watch(_Extensible, frozen=True, tag=11):
     """A long-polling request for the changes to tables after a position."""
 
     id: Number
@@ -408,10 +433,27 @@ class Watch(_Strict, frozen=True, tag=11):
     """In a forwarded request, the ID of the user who sent it."""
 
 
-class Pong(_Strict, frozen=True, tag=12):
+class Pong(_Extensible, frozen=True, tag=12):
     """The answer to a `Ping`. It has no response."""
 
     request: Number
+
+
+class Unreadable(msgspec.Struct, frozen=True):
+    """Takes the place of a received frame whose type, fields or values this release rejects."""
+
+    problem: str
+    id: int | None
+    """The request that must fail, or None if the frame is neither a request nor a response."""
+    cursor: int
+    """The cursor that the frame names, which must be released, or 0."""
+
+    def explain(self, *, sender: str, receiver: str) -> str:
+        """Return an error message that says what to upgrade."""
+        return (
+            f"{receiver} does not understand a frame from {sender}: {self.problem}; upgrade"
+            f" {receiver} to the release of {sender}"
+        )
 
 
 ClientFrame = (
@@ -439,7 +481,8 @@ class ErrorCode(IntEnum):
 
     A node reports an error in one of two structures. `Failed` is the final result of a statement,
     so a retry of the same write gets the same error. `ErrorResponse` means that one attempt
-    produced no result. That attempt wrote nothing, unless the code is OUTCOME_UNKNOWN.
+    produced no result. That attempt wrote nothing, unless the code is OUTCOME_UNKNOWN or
+    UNREADABLE_RESPONSE.
     """
 
     # Codes of `Failed`.
@@ -495,16 +538,21 @@ class ErrorCode(IntEnum):
     IN_PROGRESS = 45
     """A VACUUM is still running, and the message says how far it is. Retry at once with the same
     sequence number."""
+    UNREADABLE_REQUEST = 46
+    """A node doesn't understand the request. Don't retry it."""
+    UNREADABLE_RESPONSE = 47
+    """The driver or a forwarding node doesn't understand the response. The write may have been
+    applied. Don't retry it."""
 
 
-class Column(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Column(_Fixed, frozen=True, gc=False):
     """A result column, with its declared type if it comes directly from a table."""
 
     name: str
     declared: str | None
 
 
-class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
+class Done(_Fixed, frozen=True, tag=0):
     """The result of a successful command. `rows` holds the rows of a RETURNING clause."""
 
     changes: int
@@ -525,7 +573,7 @@ MAX_ERROR_CHARACTERS: Final = 2_000
 fit in one log entry and one frame. The middle of a longer message is left out."""
 
 
-class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class Failed(_Fixed, frozen=True, tag=1):
     """The result of a command that failed."""
 
     error_code: ErrorCode
@@ -547,7 +595,7 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
             msgspec.structs.force_setattr(self, "message", shortened)
 
 
-class WriteSessionOpened(msgspec.Struct, array_like=True, frozen=True, tag=2):
+class WriteSessionOpened(_Fixed, frozen=True, tag=2):
     """The result of `OpenWriteSession`, with the session ID."""
 
     session: int
@@ -559,7 +607,7 @@ CommandResult = Done | Failed | WriteSessionOpened
 # Server frames.
 
 
-class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=0):
+class Welcome(_Extensible, frozen=True, tag=0):
     """The response to a successful handshake."""
 
     protocol: int
@@ -580,7 +628,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """The node's Raft term."""
 
 
-class Result(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class Result(_Extensible, frozen=True, tag=1):
     """The response to a write, a statement in a transaction, a COMMIT or a ROLLBACK."""
 
     id: int
@@ -591,7 +639,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True, tag=1):
     `Run.token` in later requests."""
 
 
-class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
+class Page(_Extensible, frozen=True, tag=2):
     """One page of a query's rows."""
 
     id: int
@@ -609,7 +657,7 @@ class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
     is unknown. The age is the time since the node was last up to date with the leader."""
 
 
-class ErrorResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
+class ErrorResponse(_Extensible, frozen=True, tag=3):
     """The response to a request that has no result."""
 
     id: int
@@ -619,7 +667,7 @@ class ErrorResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
     position: int = -1
 
 
-class Leader(msgspec.Struct, array_like=True, frozen=True, tag=4):
+class Leader(_Extensible, frozen=True, tag=4):
     """An unsolicited notice that the leader or the membership has changed."""
 
     address: str
@@ -628,7 +676,7 @@ class Leader(msgspec.Struct, array_like=True, frozen=True, tag=4):
     """The node's Raft term."""
 
 
-class ValidationResult(msgspec.Struct, array_like=True, frozen=True, tag=5):
+class ValidationResult(_Extensible, frozen=True, tag=5):
     """The response to `Validate`."""
 
     id: int
@@ -640,7 +688,7 @@ class ValidationResult(msgspec.Struct, array_like=True, frozen=True, tag=5):
     length: int = 0
 
 
-class Challenge(msgspec.Struct, array_like=True, frozen=True, tag=6):
+class Challenge(_Extensible, frozen=True, tag=6):
     """The scrypt parameters and the nonce with which the client must prove its password."""
 
     salt: bytes
@@ -649,7 +697,7 @@ class Challenge(msgspec.Struct, array_like=True, frozen=True, tag=6):
     nonce: bytes
 
 
-class Changes(msgspec.Struct, array_like=True, frozen=True, tag=7):
+class Changes(_Extensible, frozen=True, tag=7):
     """The response to `Watch`: committed changes, grouped by transaction."""
 
     id: int
@@ -670,16 +718,18 @@ class CloseReason(IntEnum):
     """The credentials are missing, wrong or no longer valid."""
     UNAVAILABLE = 3
     """This node can't serve the client now. Try another node, or try again later."""
+    UNREADABLE = 4
+    """The node doesn't understand a frame that has no response. Retrying won't help."""
 
 
-class Fatal(msgspec.Struct, array_like=True, frozen=True, tag=8):
+class Fatal(_Extensible, frozen=True, tag=8):
     """The last frame of a connection. Requests without a response have an unknown outcome."""
 
     reason: int
     message: str
 
 
-class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
+class Executing(_Extensible, frozen=True, tag=9):
     """A notice that the leader has been executing a request for one second and is not done yet.
 
     The response follows later. If that response is lost, the statement may have crashed the leader.
@@ -690,7 +740,7 @@ class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
     id: int
 
 
-class Ping(msgspec.Struct, array_like=True, frozen=True, tag=10):
+class Ping(_Extensible, frozen=True, tag=10):
     """Asks whether the client of a request that waits for the write lock is still alive.
 
     The request doesn't get the lock until the client has sent `Pong`.
@@ -704,7 +754,7 @@ def batch_length(waiting: Sequence[object]) -> int:
     size_bytes = 0
     for number, frame in enumerate(islice(waiting, MAX_FRAMES)):
         if type(frame) is Run:
-            size_bytes += len(frame.body) + len(frame.trace.encode())
+            size_bytes += _RUN_BYTES + len(frame.body) + len(frame.trace.encode())
         else:
             size_bytes += len(encode(frame))
         if size_bytes > MESSAGE_BYTES:
@@ -734,8 +784,9 @@ decode_client_frames = msgspec.msgpack.Decoder(
 split_client_frames = msgspec.msgpack.Decoder(
     Annotated[list[msgspec.Raw], msgspec.Meta(max_length=MAX_FRAMES)]
 ).decode
-decode_client_frame = msgspec.msgpack.Decoder(ClientFrame).decode
-decode_server_frames = msgspec.msgpack.Decoder(list[ServerFrame]).decode
+_decode_client_frame = msgspec.msgpack.Decoder(ClientFrame).decode
+_decode_server_frame = msgspec.msgpack.Decoder(ServerFrame).decode
+_decode_server_frames = msgspec.msgpack.Decoder(list[ServerFrame]).decode
 decode_result = msgspec.msgpack.Decoder(CommandResult).decode
 decode_commits = msgspec.msgpack.Decoder(list[tuple[str, int, list[Any]]]).decode
 decode_rows = msgspec.msgpack.Decoder(list[list[Any]]).decode
@@ -745,21 +796,80 @@ class _LargeRun(Run, tag=1):
     body: memoryview  # type: ignore[assignment]
 
 
-_decode_large_message = msgspec.msgpack.Decoder(
-    Annotated[list[_LargeRun | Validate | Watch], msgspec.Meta(max_length=1)]
-).decode
+_decode_large_message = msgspec.msgpack.Decoder(tuple[_LargeRun | Validate | Watch]).decode
+
+_MAX_VALUES: Final = 3 * MAX_NAMES
+"""Maximum number of values in a client's frame. A map can repeat its keys, so the types alone
+don't limit the time for which decoding blocks a node."""
+
+_SMALL_FRAME_BYTES: Final = 64 << 10
+"""Size up to which a frame is quick to decode, however many values it has."""
 
 
-def decode_large_message(message: bytes | bytearray) -> list[ClientFrame]:
-    """Decode a message of more than `MAX_BATCH_BYTES`.
+class _Envelope(msgspec.Struct):
+    """The fields that mean the same in the frames of all releases."""
+
+    type: int
+    id: Number | None = None
+    request: Number | None = None
+    cursor: Number = 0
+
+
+_decode_envelope = msgspec.msgpack.Decoder(_Envelope).decode
+
+
+def _problem(error: msgspec.ValidationError) -> str:
+    return str(error)[:200]  # The error quotes a field's name, which can have any length.
+
+
+def _unreadable_request(envelope: _Envelope, error: msgspec.ValidationError) -> Unreadable:
+    # The ID in a Cancel belongs to another request, which may still be applied.
+    is_cancel = envelope.type == Cancel.__struct_config__.tag
+    return Unreadable(_problem(error), None if is_cancel else envelope.id, envelope.cursor)
+
+
+def decode_client_frame(encoded: msgspec.Raw) -> ClientFrame | Unreadable:
+    """Decode an item of `split_client_frames`. Raises DecodeError if it is not a frame at all."""
+    if len(view := memoryview(encoded)) > _SMALL_FRAME_BYTES:
+        check_value_count(view, _MAX_VALUES)
+    try:
+        frame: ClientFrame = _decode_client_frame(encoded)
+    except msgspec.ValidationError as error:
+        return _unreadable_request(_decode_envelope(encoded), error)
+    return frame
+
+
+def decode_large_message(message: bytes | bytearray) -> list[ClientFrame | Unreadable]:
+    """Decode a message of more than `MAX_BATCH_BYTES`. Raises DecodeError unless it is one frame.
 
     The body of a `Run` is a view of the message, because a copy would hold the GIL for about a
     millisecond per megabyte.
     """
-    return [
-        Run(*msgspec.structs.astuple(frame)) if isinstance(frame, Run) else frame
-        for frame in _decode_large_message(message)
-    ]
+    check_value_count(memoryview(message), _MAX_VALUES)
+    try:
+        (frame,) = _decode_large_message(message)
+    except msgspec.ValidationError as error:
+        (envelope,) = msgspec.msgpack.decode(message, type=tuple[_Envelope])
+        return [_unreadable_request(envelope, error)]
+    return [Run(*msgspec.structs.astuple(frame)) if isinstance(frame, Run) else frame]
+
+
+def decode_server_frames(message: bytes | bytearray) -> Sequence[ServerFrame | Unreadable]:
+    """Decode a message from a node. Raises DecodeError if it doesn't consist of frames."""
+    try:
+        return _decode_server_frames(message)
+    except msgspec.ValidationError:
+        return list(map(_server_frame, msgspec.msgpack.decode(message, type=list[msgspec.Raw])))
+
+
+def _server_frame(encoded: msgspec.Raw) -> ServerFrame | Unreadable:
+    try:
+        frame: ServerFrame = _decode_server_frame(encoded)
+    except msgspec.ValidationError as error:
+        envelope = _decode_envelope(encoded)
+        request = envelope.request if envelope.id is None else envelope.id
+        return Unreadable(_problem(error), request, envelope.cursor)
+    return frame
 
 
 # Framing.

@@ -29,6 +29,7 @@ from typing import (
 from urllib.parse import parse_qsl, quote, unquote
 
 from raftsql_common import routing
+from raftsql_common.frames import Consistency
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import (
     InterfaceError,
@@ -89,13 +90,13 @@ SCHEMES: Final = (SCHEME, f"sqlite+{SCHEME}")
 sqlite."""
 
 
-class _Levels(dict[str, int]):
-    def __missing__(self, name: str) -> int:
+class _Levels(dict[str, Consistency]):
+    def __missing__(self, name: str) -> Consistency:
         expected = ", ".join(self)
         raise ProgrammingError(f"invalid consistency level: {name!r}; expected one of {expected}")
 
 
-LEVELS: Final = _Levels(linearizable=0, quorum=1, session=2, stale=3)
+LEVELS: Final = _Levels({level.name.lower(): level for level in Consistency})
 """The wire value of each consistency level. Looking up an unknown level raises ProgrammingError."""
 
 _ISOLATION_LEVELS: Final = frozenset(get_args(IsolationLevel))

@@ -16,7 +16,7 @@ from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.errors import Error
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.statements import Control, StatementTraits
-from raftsql_driver.state import DEFAULT_SETTINGS
+from raftsql_driver.state import DEFAULT_SETTINGS, Overrides
 from raftsql_driver.steps import Steps
 
 
@@ -87,7 +87,7 @@ async def execute(
         state.check_open()
         deadline = state.deadline(timeout)
         if (yield from executor.start(cursor, sql, traits, deadline)):
-            run = state.make_run(body, consistency, work)
+            run = state.make_run(body, Overrides(consistency=consistency), work=work)
             yield from executor.submit(cursor, sql, traits, run, deadline, alone=True)
 
     await connection._run(steps())

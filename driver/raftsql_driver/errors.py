@@ -292,6 +292,8 @@ CLASS_BY_ERROR_CODE: Final[dict[int, type[Error]]] = {
     ErrorCode.UNAUTHENTICATED: AuthenticationFailed,
     ErrorCode.SHUTTING_DOWN: Unavailable,
     ErrorCode.IN_PROGRESS: OutcomeUnknown,  # The driver normally keeps waiting.
+    ErrorCode.UNREADABLE_REQUEST: NotSupportedError,
+    ErrorCode.UNREADABLE_RESPONSE: NotSupportedError,  # A write raises OutcomeUnknown instead.
 }
 
 TRANSIENT: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.OVERLOADED, ErrorCode.SHUTTING_DOWN})

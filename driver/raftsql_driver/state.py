@@ -13,7 +13,9 @@ from functools import partial
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-from raftsql_common.frames import Interrupt, Run, Settings, Work
+from msgspec import Struct
+
+from raftsql_common.frames import UNSET_TIMEOUTS, Interrupt, Run, Settings, StatementOptions, Work
 from raftsql_driver import conninfo, timeouts
 from raftsql_driver.callbacks import ClientFeatures, Need
 from raftsql_driver.conninfo import ConnInfo
@@ -44,6 +46,16 @@ _BOOKMARK_PREFIX: Final = "raftsql:1:"
 _MAX_INDEX_DIGITS: Final = 18
 """Maximum number of digits in a bookmark's log index. A bookmark may come from an untrusted source
 such as a cookie, and a larger index would not fit in a frame."""
+
+
+class Overrides(Struct, frozen=True, kw_only=True, gc=False):
+    """The options that one call has chosen. None selects the connection's value."""
+
+    consistency: str | None = None
+    timeout: float | None = None
+
+
+NO_OVERRIDES: Final = Overrides()
 
 
 class OpenResult(Protocol):
@@ -145,8 +157,10 @@ class ConnectionState:
             )
         return self.cluster.state.clock() + min(seconds, retries.MAX_TIMEOUT_S)
 
-    def make_run(self, body: bytes, consistency: str | None, work: int = Work.EXECUTE) -> Run:
-        """Return a request that carries the connection's settings and counters."""
+    def make_run(
+        self, body: bytes, overrides: Overrides = NO_OVERRIDES, *, work: int = Work.EXECUTE
+    ) -> Run:
+        """Return a request that carries the statement's options and the connection's counters."""
         if len(body) > MAX_BODY_BYTES:
             raise DataError(
                 f"statement too large: the SQL and its parameters total {len(body)} bytes (the"
@@ -157,14 +171,16 @@ class ConnectionState:
             id=0,
             work=work,
             body=body,
-            settings=self.settings,
-            consistency=conninfo.LEVELS[consistency or self.consistency],
+            options=StatementOptions(
+                settings=self.settings,
+                consistency=conninfo.LEVELS[overrides.consistency or self.consistency],
+                max_staleness_ms=self.max_staleness_ms() if self.max_staleness else 0,
+                timeouts=self.timeouts or UNSET_TIMEOUTS,
+            ),
             token=self.seen_index,
-            max_staleness_ms=self.max_staleness_ms() if self.max_staleness else 0,
             last_insert_rowid=self.last_rowid,
             changes=self.changes,
             total_changes=self.total_changes,
-            timeouts=self.timeouts,
         )
         return run
 

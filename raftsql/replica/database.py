@@ -75,7 +75,6 @@ from raftsql.replica.requests import (
     Read,
     RequestError,
     RequestStage,
-    StatementLimits,
     Write,
 )
 from raftsql.replica.transport import Release, Transport
@@ -94,7 +93,7 @@ __all__ = [
     "DatabaseStatus", "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync",
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",
-    "RequestError", "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase",
+    "RequestError", "RequestStage", "RaftSnapshot", "StoppedDatabase",
     "TransactionRequest", "TransferFailed", "Transport", "Upkeep", "VacuumState", "VacuumStatus",
     "Write", "WriteLockHolder", "activity_id", "bootstrap_branch", "free", "shrink",
 ]  # fmt: skip
@@ -142,13 +141,24 @@ class Database:
         self.log = ReplicatedLog(node, stores, installer.jobs, loop.log_compaction)
         self.files = DatabaseFiles(replica, stores, installer, loop.disk_space)
         self.snapshots = Snapshots(
-            node, stores, installer, loop.log_compaction, loop.repair, loop.node_metrics,
-            receive=loop.receive, wake=wake, read_failed=loop.read_failed,
-        )  # fmt: skip
+            node,
+            stores,
+            installer,
+            loop.log_compaction,
+            loop.repair,
+            loop.node_metrics,
+            receive=loop.receive,
+            wake=wake,
+            read_failed=loop.read_failed,
+        )
         self.repair = Repairs(
-            replica, loop.repair, loop.repair_runner, installer.checksums, proposals,
+            replica,
+            loop.repair,
+            loop.repair_runner,
+            installer.checksums,
+            proposals,
             loop.read_failed,
-        )  # fmt: skip
+        )
         self.vacuums = Vacuums(replica, loop.transport, loop.session_expiry, wake)
 
         # These methods are bound directly, because wrappers would slow every request.

@@ -21,6 +21,7 @@ from raftsql.raft.messages import Entry, NodeId, Position
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
 from raftsql.sql.commands import (
+    DEFAULT_OPTIONS,
     ZERO_COUNTERS,
     CommandKind,
     Consistency,
@@ -31,6 +32,7 @@ from raftsql.sql.commands import (
     Parameters,
     Settings,
     Statement,
+    StatementOptions,
     Work,
 )
 from raftsql.sql.cost import AnyObstacle
@@ -109,18 +111,6 @@ class RequestObserver(Protocol):
         """Record a stage. `index` is a write's log index, or a read's read index."""
 
 
-class StatementLimits(Struct, frozen=True):
-    """The limits under which the leader executes a client's request."""
-
-    timeout_ms: int = 0
-    """Maximum execution time, or 0 for no limit."""
-    may_use_disk_reserve: bool = False
-    """Whether the request may run while disk space is low, because it only frees space or reads."""
-
-
-NO_LIMITS: Final = StatementLimits()
-
-
 class Write(Struct, eq=False):
     """A request that becomes a command in the log."""
 
@@ -140,7 +130,10 @@ class Write(Struct, eq=False):
     work: Work = Work.EXECUTE
     """The kind of client request that `body` contains, if the command is a WRITE."""
     counters: Counters = ZERO_COUNTERS
-    limits: StatementLimits = NO_LIMITS
+    options: StatementOptions = DEFAULT_OPTIONS
+    """The client's options, with the timeouts that are in effect. A timeout of 0 is no limit."""
+    may_use_disk_reserve: bool = False
+    """Whether the request may run while disk space is low, because it only frees space or reads."""
     cancelled: bool = False
     term: int = 0
     """The term in which the write was proposed."""
@@ -177,15 +170,13 @@ class Read(Struct, eq=False):
     sql: str
     parameters: Parameters
     reply: Reply
-    consistency: Consistency = Consistency.LINEARIZABLE
+    options: StatementOptions = DEFAULT_OPTIONS
+    """The client's options, with the timeouts that are in effect. A timeout of 0 is no limit.
+    The statement timeout applies to each page of the result."""
     counters: ConnectionCounters = NO_COUNTERS
     token: int = 0
-    max_staleness_ms: int = 0
     page_rows: int = 0
     deadline_ms: int = 0
-    statement_timeout_ms: int = 0
-    """Maximum execution time for each page of the result, or 0 for no limit."""
-    case_sensitive_like: bool = False
     index: int = 0
     """The index that must be applied before the query may run."""
     waiting_since_ms: int = 0
@@ -219,7 +210,8 @@ def is_abandoned(request: _Cancellable, now_ms: int) -> bool:
 
 class _Executable(_Cancellable, Protocol):
     reply: Reply
-    limits: StatementLimits
+    options: StatementOptions
+    may_use_disk_reserve: bool
 
 
 class StatementCheck:
@@ -240,13 +232,14 @@ class StatementCheck:
         self._started_ms += extra_ms
 
     def __call__(self) -> Failed | None:
-        now, limits = self._now_ms(), self.request.limits
+        now = self._now_ms()
+        timeout_ms = self.request.options.timeouts.statement_ms
         if is_abandoned(self.request, now):
             return ABANDONED
-        if 0 < limits.timeout_ms < now - self._started_ms:
-            message = statement_timeout_message(limits.timeout_ms)
+        if 0 < timeout_ms < now - self._started_ms:
+            message = statement_timeout_message(timeout_ms)
             return Failed(ErrorCode.STATEMENT_TIMEOUT, 0, message)
-        return self._check_disk(limits.may_use_disk_reserve)
+        return self._check_disk(self.request.may_use_disk_reserve)
 
 
 def reject_as_suspect(request: _Executable) -> None:
@@ -485,20 +478,20 @@ class PendingReads:
     def take(self, read: Read) -> None:
         """Queue a new read according to its consistency level."""
         self.has_new = True
-        match read.consistency:
+        match read.options.consistency:
             case Consistency.LINEARIZABLE | Consistency.QUORUM:
-                self._queued[read.consistency is Consistency.LINEARIZABLE].append(read)
+                self._queued[read.options.consistency is Consistency.LINEARIZABLE].append(read)
             case Consistency.SESSION:
                 read.index = read.token
                 self._put(read)
             case Consistency.STALE:
-                age_ms = self.age_ms() if read.max_staleness_ms else 0
-                if age_ms is not None and age_ms <= read.max_staleness_ms:
+                age_ms = self.age_ms() if read.options.max_staleness_ms else 0
+                if age_ms is not None and age_ms <= read.options.max_staleness_ms:
                     self._put(read)
                 else:
                     self._queued[False].append(read)
             case _:
-                assert_never(read.consistency)
+                assert_never(read.options.consistency)
 
     def age_ms(self) -> int | None:
         """Return an upper bound for the age of this node's data, or None if it is unknown."""
@@ -575,7 +568,7 @@ class PendingReads:
             reads, _ = self._requests.pop(request, ([], 0))
             self._in_flight -= len(reads)
             for read in reads:
-                if read.consistency is Consistency.STALE:
+                if read.options.consistency is Consistency.STALE:
                     self._too_stale(read)
                 else:
                     read.reply.rejected(ErrorCode.NOT_LEADER, "no leader is reachable")
@@ -586,7 +579,7 @@ class PendingReads:
         read.reply.rejected(
             ErrorCode.TOO_STALE,
             f"this node's data is {known}, which exceeds the maximum staleness of "
-            f"{read.max_staleness_ms} ms, and no leader is reachable",
+            f"{read.options.max_staleness_ms} ms, and no leader is reachable",
         )
 
     def _wait(self, reads: list[Read]) -> None:
@@ -633,10 +626,13 @@ class PendingReads:
 
     def would_wait(self, read: Read) -> bool:
         """Return whether a new read may have to wait for entries to be applied."""
-        if read.consistency is Consistency.STALE:
-            age_ms = self.age_ms() if read.max_staleness_ms else 0
-            return age_ms is None or age_ms > read.max_staleness_ms
-        return read.consistency is not Consistency.SESSION or read.token > self._node.log.applied
+        if read.options.consistency is Consistency.STALE:
+            age_ms = self.age_ms() if read.options.max_staleness_ms else 0
+            return age_ms is None or age_ms > read.options.max_staleness_ms
+        return (
+            read.options.consistency is not Consistency.SESSION
+            or read.token > self._node.log.applied
+        )
 
     def reject_forwardable(self, error_code: ErrorCode, reason: str) -> None:
         """Reject the clients' waiting reads, so that another node serves their retries."""

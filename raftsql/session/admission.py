@@ -231,5 +231,5 @@ _SETTINGS = [Settings(bits) for bits in range(SETTINGS_MASK + 1)]
 
 
 def settings_of(run: Run) -> Settings:
-    """Return the connection settings of a request, ignoring unknown flags."""
-    return _SETTINGS[run.settings & SETTINGS_MASK]
+    """Return the connection settings of a request."""
+    return _SETTINGS[run.options.settings]

@@ -20,7 +20,6 @@ from raftsql.replica.database import (
     CommandReply,
     Database,
     Read,
-    StatementLimits,
     Write,
 )
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
@@ -29,12 +28,10 @@ from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import READ, WRITE, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.session.vacuum import VacuumResponder
-from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import FixedSetting, StatementKind
 from raftsql.sql.commands import (
     Column,
     CommandKind,
-    Consistency,
     Counters,
     Done,
     ErrorCode,
@@ -52,13 +49,9 @@ from raftsql_common.tokens import Control
 NOTHING = Done(0, 0)
 """The result of a statement that has no effect."""
 
-_CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
 
-_CASE_SENSITIVE_LIKE = Settings.CASE_SENSITIVE_LIKE.value
-
-
-class _Terms(Struct, frozen=True):
-    """What applies to all writes of one session that arrive in one message."""
+class _Terms(Struct, frozen=True, kw_only=True):
+    """What applies to all writes in one message that have the same session and options."""
 
     owns_session: bool
     denial: str = ""
@@ -67,7 +60,7 @@ class _Terms(Struct, frozen=True):
     """Whether the client only wants the outcome of an attempt that an earlier leader received."""
     disk_full: Failed | None = None
     settings: Settings = Settings.FOREIGN_KEYS
-    timeout_ms: int = 0
+    options: frames.StatementOptions = frames.DEFAULT_OPTIONS
 
 
 class Autocommit:
@@ -114,7 +107,7 @@ class Autocommit:
 
     def _write(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         requests = self._requests
-        key = run.session, run.user, run.settings, run.timeouts, run.max_term
+        key = run.session, run.user, run.max_term, run.options
         if (terms := self.terms.get(key)) is None:
             terms = self.terms[key] = self._terms_of(run)
         kind, reply = _command_kind(admitted), Responder(requests, run.id)
@@ -141,11 +134,20 @@ class Autocommit:
             return
         body = b"" if kind is CommandKind.VACUUM else admitted.body
         write = Write(
-            kind, body, reply, terms.settings, run.session, run.sequence, run.acknowledged,
-            requests.deadline_ms(run.timeout_ms), admitted.work, counters_of(run),
-            StatementLimits(terms.timeout_ms, admitted.frees_space),
+            kind=kind,
+            body=body,
+            reply=reply,
+            settings=terms.settings,
+            session=run.session,
+            sequence=run.sequence,
+            acknowledged=run.acknowledged,
+            deadline_ms=requests.deadline_ms(run.timeout_ms),
+            work=admitted.work,
+            counters=counters_of(run),
+            options=terms.options,
+            may_use_disk_reserve=admitted.frees_space,
             statement=_decoded_body(admitted),
-        )  # fmt: skip
+        )
         requests.track(run.id, write, WRITE)
         self._database.write(write)
 
@@ -156,9 +158,14 @@ class Autocommit:
         denial = "" if identity.is_anonymous else identity.write_denial(run)
         # Without a session there is no result to repeat, and a non-writer must not use the log.
         is_fenced = 0 < run.max_term < database.group.term and bool(run.session or not denial)
-        settings = identity.with_user(settings_of(run), run)
-        timeout_ms = identity.timeouts(run).statement_ms
-        return _Terms(True, denial, is_fenced, database.disk_rejection(), settings, timeout_ms)
+        return _Terms(
+            owns_session=True,
+            denial=denial,
+            is_fenced=is_fenced,
+            disk_full=database.disk_rejection(),
+            settings=identity.with_user(settings_of(run), run),
+            options=identity.options(run),
+        )
 
     def _repeat_result(self, run: frames.Run, reply: Responder) -> None:
         """Respond to a retried write with the result of its first attempt.
@@ -169,10 +176,14 @@ class Autocommit:
         later.
         """
         query = Write(
-            CommandKind.QUERY_OUTCOME, b"", reply, session=run.session,
-            sequence=run.sequence, acknowledged=run.acknowledged,
+            kind=CommandKind.QUERY_OUTCOME,
+            body=b"",
+            reply=reply,
+            session=run.session,
+            sequence=run.sequence,
+            acknowledged=run.acknowledged,
             deadline_ms=self._requests.deadline_ms(run.timeout_ms),
-        )  # fmt: skip
+        )
         self._requests.track(run.id, query, WRITE)
         self._database.write(query)
 
@@ -187,9 +198,9 @@ class Autocommit:
             requests.respond(frame.id, Failed(ErrorCode.PERMISSION_DENIED, 0, denial))
             return
         write = Write(
-            CommandKind.OPEN_SESSION,
-            encode(OpenWriteSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
-            Responder(requests, frame.id),
+            kind=CommandKind.OPEN_SESSION,
+            body=encode(OpenWriteSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
+            reply=Responder(requests, frame.id),
             deadline_ms=requests.deadline_ms(frame.timeout_ms),
         )
         requests.track(frame.id, write, Kind.SESSION)
@@ -211,24 +222,16 @@ def read_of(
     """Build the `Read` for a Run frame. Raises InvalidValue."""
     statement = admitted.statements[0]
     assert isinstance(statement, Statement), "only writes have several rows of parameters"
-    consistency = _CONSISTENCIES.get(run.consistency)
-    if consistency is None:
-        raise InvalidValue(
-            f"unknown consistency level: {run.consistency}; the node may be older than the client"
-        )
     user = 0 if identity.is_anonymous else identity.user(run)
     return Read(
-        statement.sql,
-        statement.parameters,
-        Responder(requests, run.id),
-        consistency,
-        ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
-        run.token,
-        run.max_staleness_ms,
-        run.page_rows,
-        requests.deadline_ms(run.timeout_ms),
-        identity.timeouts(run).statement_ms,
-        case_sensitive_like=bool(run.settings & _CASE_SENSITIVE_LIKE),
+        sql=statement.sql,
+        parameters=statement.parameters,
+        reply=Responder(requests, run.id),
+        options=identity.options(run),
+        counters=ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
+        token=run.token,
+        page_rows=run.page_rows,
+        deadline_ms=requests.deadline_ms(run.timeout_ms),
         is_forwardable=True,
         wait_deadline_ms=requests.deadline_ms(run.max_wait_ms),
     )
@@ -242,7 +245,7 @@ def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamI
     if isinstance(change, FixedSetting):
         row.update(change.row)
         if (timeout := frames.TIMEOUT_PRAGMAS.get(change.name)) is not None:
-            row[change.name] = getattr(identity.timeouts(run), timeout)
+            row[change.name] = getattr(identity.options(run).timeouts, timeout)
     elif change.value is None:
         row[(change.setting.name or "").lower()] = int(bool(settings_of(run) & change.setting))
     if not row:

@@ -16,6 +16,7 @@ The requests of all APIs pass through a stream, so this is where they are charge
 
 from __future__ import annotations
 
+import logging
 from enum import Enum
 from functools import partial
 from time import perf_counter
@@ -50,6 +51,10 @@ from raftsql_common.frames import ClientFrame
 
 if TYPE_CHECKING:
     from raftsql.session.tracing import Tracing
+
+log = logging.getLogger("raftsql.session")
+
+Received = ClientFrame | frames.Unreadable
 
 MAX_WATCH_CHARACTERS = 65_536
 """Maximum total length of the table and column names in a Watch request. The node keeps the names
@@ -109,14 +114,22 @@ class ClientStream:
         self.identity = StreamIdentity(context.authenticator, database, caller)
         self.cursors = OpenCursors()
         self.requests = OpenRequests(
-            self.responses, self.cursors, self.quota, context.metrics, context.tracing,
+            self.responses,
+            self.cursors,
+            self.quota,
+            context.metrics,
+            context.tracing,
             context.forwarder.leader_address,
-        )  # fmt: skip
+        )
         self._autocommit = Autocommit(database, self.identity, self.requests, self._forward)
         self.transactions = StreamTransactions(
-            database, self.identity, self.requests, self._forward, self._tell_leader,
+            database,
+            self.identity,
+            self.requests,
+            self._forward,
+            self._tell_leader,
             self.describe_client,
-        )  # fmt: skip
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -146,7 +159,7 @@ class ClientStream:
 
     # Frames.
 
-    async def take(self, batch: list[ClientFrame]) -> None:
+    async def take(self, batch: list[Received]) -> None:
         """Handle the frames of a message in order, without blocking the event loop.
 
         Long frames are validated in a thread, as are all frames until the parser is loaded. A long
@@ -195,7 +208,7 @@ class ClientStream:
             if self._state is _State.VALIDATING:
                 self._state = _State.OPEN
 
-    def receive(self, batch: list[ClientFrame], arrived: float = 0.0, checked: Any = None) -> None:
+    def receive(self, batch: list[Received], arrived: float = 0.0, checked: Any = None) -> None:
         """Handle the frames in `batch` synchronously and in order.
 
         The caller must have checked the stream's identity. If `batch` is a single frame that was
@@ -215,7 +228,7 @@ class ClientStream:
             except (InvalidValue, RequestError) as error:
                 self._reject_frame(frame, error)
 
-    def _reject_if_new(self, frame: ClientFrame) -> bool:
+    def _reject_if_new(self, frame: Received) -> bool:
         """Reject a frame that would start new work during shutdown. Return whether it was
         rejected."""
         match frame:
@@ -227,7 +240,7 @@ class ClientStream:
             case _:
                 return False
 
-    def _reject_frame(self, frame: ClientFrame, error: InvalidValue | RequestError) -> None:
+    def _reject_frame(self, frame: Received, error: InvalidValue | RequestError) -> None:
         """Reject a frame that never became an open request. An open request with the same ID is
         unaffected."""
         error_code = ErrorCode.BAD_REQUEST if isinstance(error, InvalidValue) else error.error_code
@@ -236,7 +249,7 @@ class ClientStream:
             frames.ErrorResponse(getattr(frame, "id", 0), error_code, str(error), leader)
         )
 
-    def _handle(self, frame: ClientFrame, checked: Any) -> None:
+    def _handle(self, frame: Received, checked: Any) -> None:
         match frame:
             case frames.Run():
                 if self._may_parse(frame):
@@ -269,10 +282,24 @@ class ClientStream:
                 self._watch(frame)
             case frames.Hello() | frames.Proof():
                 raise InvalidValue("unexpected handshake frame: the handshake is already complete")
+            case frames.Unreadable():
+                self._reject_unreadable(frame)
             case _:
                 assert_never(frame)
 
-    def _quota_of(self, frame: ClientFrame) -> Quota:
+    def _reject_unreadable(self, frame: frames.Unreadable) -> None:
+        node = self.forwarding_node
+        message = frame.explain(
+            sender="the client" if node is None else f"node {node.id}",
+            receiver=f"node {self._database.group.node_id}",
+        )
+        if frame.cursor:
+            self.cursors.release(frame.cursor)
+        if frame.id is not None:
+            raise RequestError(ErrorCode.UNREADABLE_REQUEST, message)
+        log.warning("%s", message)
+
+    def _quota_of(self, frame: Received) -> Quota:
         """Return the quota of a frame's user. A forwarding node names that user in the frame."""
         if self.forwarding_node is None:
             return self.quota
@@ -335,9 +362,12 @@ class ClientStream:
             self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the result is no longer open")
         else:
             read = Read(
-                cursor.sql, None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
+                sql=cursor.sql,
+                parameters=None,
+                reply=Responder(requests, fetch.id),
+                page_rows=fetch.page_rows,
                 deadline_ms=requests.deadline_ms(fetch.timeout_ms),
-            )  # fmt: skip
+            )
             requests.track(fetch.id, read, Kind.PAGE)
             self._database.fetch(cursor, read)
 
@@ -409,12 +439,12 @@ class ClientStream:
             self.transactions.forget(number)
 
 
-def is_long(frame: ClientFrame) -> bool:
+def is_long(frame: Received) -> bool:
     """Return whether validating a frame would block the event loop for too long."""
     return _length_of(frame) > LONG_BYTES
 
 
-def inline_count(batch: list[ClientFrame]) -> int:
+def inline_count(batch: list[Received]) -> int:
     """Return how many frames from the start of a batch the event loop may handle in one step."""
     length = 0
     for count, frame in enumerate(batch):
@@ -424,7 +454,7 @@ def inline_count(batch: list[ClientFrame]) -> int:
     return len(batch)
 
 
-def _length_of(frame: ClientFrame) -> int:
+def _length_of(frame: Received) -> int:
     if type(frame) is frames.Run:
         return len(frame.body)
     return len(frame.sql) if type(frame) is frames.Validate else 0

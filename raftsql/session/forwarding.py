@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, cast
 
@@ -254,19 +254,21 @@ class Upstream:
             self._waiting.append(frames.Rollback(0, number))
             self._ready.set()
         self._transactions = {k: n for k, n in self._transactions.items() if n not in aborted}
-        self._abandon("the leader is not responding")
+        self._abandon("the leader is not responding", unsent={})
 
-    def _shut_down(self, reason: str) -> None:
+    def _shut_down(self, reason: str, if_unsent: ErrorCode = ErrorCode.NOT_LEADER) -> None:
         """Fail the open requests, and discard the requests that have not been sent."""
         self.is_alive = False
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-        self._abandon(reason, {frame.id for frame in waiting if isinstance(frame, Numbered)})
+        self._abandon(
+            reason, {frame.id: if_unsent for frame in waiting if isinstance(frame, Numbered)}
+        )
 
-    def _abandon(self, reason: str, unsent: Container[int] = ()) -> None:
+    def _abandon(self, reason: str, unsent: dict[int, ErrorCode]) -> None:
         pending, self._pending = self._pending, {}
         self._numbers.clear()
         for number, (client, request, _, committing) in pending.items():
-            error_code = ErrorCode.NOT_LEADER if number in unsent else ErrorCode.OUTCOME_UNKNOWN
+            error_code = unsent.get(number, ErrorCode.OUTCOME_UNKNOWN)
             if committing:
                 self._forget_transaction(client, committing)
             client.reject(request, error_code, reason)
@@ -284,7 +286,9 @@ class Upstream:
         try:
             proof = self._dialer.secret.proof
             name = "a node of the cluster"
-            connection.start(frames.Hello(frames.PROTOCOL, name, proof, True, self._node))
+            connection.start(
+                frames.Hello(frames.PROTOCOL, name, token=proof, forwarded=True, node=self._node)
+            )
             while not connection.failure:
                 # A request counts as sent as soon as it is removed from `_waiting`.
                 while self._waiting and connection.is_writable:
@@ -294,12 +298,17 @@ class Upstream:
                     connection.send(batch)
                 await self._ready.wait()
                 self._ready.clear()
+            if connection.is_incompatible:
+                reason = f"cannot forward to the leader at {self.address}: {connection.failure}"
+                self._shut_down(reason, ErrorCode.UNREADABLE_REQUEST)
             raise ConnectionError(connection.failure)
         finally:
             connection.abort("the stream was closed")
 
-    def _receive(self, frame: _Response | _Notice) -> None:
-        if not isinstance(frame, _Notice):
+    def _receive(self, frame: _Response | _Notice | frames.Unreadable) -> None:
+        if isinstance(frame, frames.Unreadable):
+            self._fail_request(frame)
+        elif not isinstance(frame, _Notice):
             self._relay(frame)
         elif isinstance(frame, frames.Executing):
             if frame.id in self._pending:
@@ -309,14 +318,22 @@ class Upstream:
             client, request, _, _ = self._pending[frame.request]
             client.ping(request)
 
+    def _fail_request(self, frame: frames.Unreadable) -> None:
+        """Relay an error in place of a frame that this node can't relay completely."""
+        message = frame.explain(sender="the leader", receiver=f"node {self._node}")
+        if frame.cursor:
+            self.release(frame.cursor)
+        if frame.id is None:
+            log.warning("%s", message)
+        else:
+            self._relay(frames.ErrorResponse(frame.id, ErrorCode.UNREADABLE_RESPONSE, message))
+
     def _relay(self, frame: _Response) -> None:
         pending = self._pending.pop(frame.id, None)
         if pending is not None:
             client, request, _, committing = pending
             self._numbers.pop((id(client), request), None)
-            if committing and _finishes_transaction(
-                frame
-            ):  # Otherwise the transaction may still be open.
+            if committing and _finishes_transaction(frame):
                 self._forget_transaction(client, committing)
             client.relay(request, msgspec.structs.replace(frame, id=request), self)
         elif isinstance(frame, frames.Page) and frame.cursor:
@@ -343,13 +360,15 @@ class _LeaderConnection(asyncio.Protocol):
     def __init__(
         self,
         cluster: str,
-        respond: Callable[[_Response | _Notice], None],
+        respond: Callable[[_Response | _Notice | frames.Unreadable], None],
         changed: Callable[[], None],
     ) -> None:
         """Create the protocol. `respond` is called with each response from the leader, and
         `changed` is called when the connection becomes writable or fails."""
         self.failure = ""
         """The reason why the connection was closed, or an empty string while it is open."""
+        self.is_incompatible = False
+        """Whether the handshake failed because one side didn't understand the other."""
         self._cluster = cluster
         self._respond = respond
         self._changed = changed
@@ -406,7 +425,7 @@ class _LeaderConnection(asyncio.Protocol):
         except (frames.FramingError, msgspec.DecodeError) as error:
             self.abort(f"invalid message from the leader: {error}")
 
-    def _handle(self, frame: frames.ServerFrame) -> None:
+    def _handle(self, frame: frames.ServerFrame | frames.Unreadable) -> None:
         if isinstance(frame, _Response | _Notice):
             self._respond(frame)
         elif isinstance(frame, frames.Welcome) and frame.cluster != self._cluster:
@@ -416,7 +435,13 @@ class _LeaderConnection(asyncio.Protocol):
             self._is_welcomed = True
             self._changed()
         elif isinstance(frame, frames.Fatal):
+            self.is_incompatible = frame.reason == frames.CloseReason.UNREADABLE
             self.abort(frame.message)
+        elif isinstance(frame, frames.Unreadable) and self._is_welcomed:
+            self._respond(frame)
+        elif isinstance(frame, frames.Unreadable):
+            self.is_incompatible = True
+            self.abort(frame.explain(sender="the leader", receiver="the forwarding node"))
 
     def pause_writing(self) -> None:
         self._is_writing_paused = True

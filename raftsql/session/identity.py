@@ -81,13 +81,14 @@ class StreamIdentity:
             )
         return f"permission denied: user {permissions.name} cannot write to any table"
 
-    def timeouts(self, run: frames.Run) -> frames.Timeouts:
-        """Return the timeouts that apply to a statement, given its user's permissions."""
+    def options(self, run: frames.Run) -> frames.StatementOptions:
+        """Return a statement's options, with the timeouts that its user's permissions allow."""
         policy = self._database.timeouts
-        if run.timeouts is None:
-            return policy.defaults
-        may_change_schema = self._authenticator.access().permissions(self.user(run)) is None
-        return policy.resolve(run.timeouts, may_raise=may_change_schema)
+        timeouts = policy.defaults
+        if run.options.timeouts is not frames.UNSET_TIMEOUTS:
+            may_change_schema = self._authenticator.access().permissions(self.user(run)) is None
+            timeouts = policy.resolve(run.options.timeouts, may_raise=may_change_schema)
+        return msgspec.structs.replace(run.options, timeouts=timeouts)
 
     def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
         """Return False if the request names a session that its user may not look up.

@@ -26,7 +26,6 @@ from raftsql.replica.database import (
     Database,
     Mode,
     RequestError,
-    StatementLimits,
     TransactionRequest,
     Write,
 )
@@ -219,13 +218,17 @@ class StreamTransactions:
             return
         if denial:
             raise InvalidValue(denial)
-        transaction.timeouts = identity.timeouts(run)
+        options = identity.options(run)
+        transaction.timeouts = options.timeouts
         statements = [] if control is Control.BEGIN else admitted.statements
         step = TransactionRequest(
-            statements, Responder(requests, run.id), requests.deadline_ms(run.timeout_ms),
-            StatementLimits(transaction.timeouts.statement_ms, may_use_reserve),
-            _changed_settings(transaction.settings, run),
-        )  # fmt: skip
+            statements=statements,
+            reply=Responder(requests, run.id),
+            deadline_ms=requests.deadline_ms(run.timeout_ms),
+            options=options,
+            may_use_disk_reserve=may_use_reserve,
+            settings=_changed_settings(transaction.settings, run),
+        )
         read = None
         if reads and transaction.reads_from_view:
             read = read_of(run, admitted, identity, requests)
@@ -238,7 +241,12 @@ class StreamTransactions:
             self.rollback(frames.Rollback(run.id, run.transaction))
             return
         commit = frames.Commit(
-            run.id, run.transaction, run.session, run.sequence, run.acknowledged, run.timeout_ms
+            id=run.id,
+            transaction=run.transaction,
+            session=run.session,
+            sequence=run.sequence,
+            acknowledged=run.acknowledged,
+            timeout_ms=run.timeout_ms,
         )
         self.commit(commit)
 
@@ -256,9 +264,14 @@ class StreamTransactions:
             reply.result(UNKNOWN, 0)
             return
         write = Write(
-            CommandKind.WRITE, b"", reply, session=commit.session, sequence=commit.sequence,
-            acknowledged=commit.acknowledged, deadline_ms=requests.deadline_ms(commit.timeout_ms),
-        )  # fmt: skip
+            kind=CommandKind.WRITE,
+            body=b"",
+            reply=reply,
+            session=commit.session,
+            sequence=commit.sequence,
+            acknowledged=commit.acknowledged,
+            deadline_ms=requests.deadline_ms(commit.timeout_ms),
+        )
         transaction = self._local.get(number)
         if transaction is not None and not (transaction.is_commit_accepted and commit.session):
             requests.track(commit.id, write, Kind.COMMIT)
@@ -302,7 +315,7 @@ def _changed_settings(first: Settings, run: frames.Run) -> Settings | None:
 
     `first` holds the settings with which the transaction began.
     """
-    changed = int(first) ^ run.settings
+    changed = int(first) ^ run.options.settings
     if changed & _CASE_SENSITIVE_LIKE:
         raise InvalidValue("case_sensitive_like cannot change inside a transaction")
     changed &= _STATEMENT_SETTINGS

@@ -14,6 +14,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from raftsql_common.frames import DEFAULT_OPTIONS as DEFAULT_OPTIONS
 from raftsql_common.frames import KEEP_CHILD_ROWS as KEEP_CHILD_ROWS
 from raftsql_common.frames import MAX_STATEMENTS as MAX_STATEMENTS
 from raftsql_common.frames import MAX_TRANSACTION_BYTES as MAX_TRANSACTION_BYTES
@@ -30,6 +31,7 @@ from raftsql_common.frames import Many as Many
 from raftsql_common.frames import Parameters as Parameters
 from raftsql_common.frames import Settings as Settings
 from raftsql_common.frames import Statement as Statement
+from raftsql_common.frames import StatementOptions as StatementOptions
 from raftsql_common.frames import Timeouts as Timeouts
 from raftsql_common.frames import Value as Value
 from raftsql_common.frames import Work as Work

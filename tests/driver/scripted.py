@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from raftsql_common import frames as f
+from raftsql_common.frames import StatementOptions
 from raftsql_driver.failover.retries import ClusterState
 from raftsql_driver.failover.session import Routes
 from raftsql_driver.network.transport import ThreadTicket
@@ -98,7 +99,9 @@ class Script:
 
 
 def run(sql: str = "INSERT INTO t VALUES(1)", level: int = 0) -> f.Run:
-    return f.Run(0, f.Work.EXECUTE, f.encode(f.Statement(sql)), consistency=level)
+    return f.Run(
+        0, f.Work.EXECUTE, f.encode(f.Statement(sql)), options=StatementOptions(consistency=level)
+    )
 
 
 def result(response: Any, index: int = 9) -> f.Result:

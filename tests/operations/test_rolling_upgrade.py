@@ -1,13 +1,17 @@
 """Rolling upgrades under load, following docs/operations/upgrade.md.
 
 The new release is a modified copy of this source tree. It has a different fingerprint, computes a
-different result for `sin`, and supports cluster version 2, which it requires for VACUUM.
+different result for `sin`, and supports cluster version 2, which it requires for VACUUM. It also
+adds a field to a request and to a response: a node repeats the `label` of a write in its result.
 """
 
 from __future__ import annotations
 
+import json
 import math
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -60,7 +64,23 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     )
     with (package / "sql" / "commands.py").open("a") as file:
         file.write(NEXT_COMMANDS)
+    add_label(directory)
     return directory
+
+
+def add_label(release: Path) -> None:
+    frames = release / "driver/raftsql_common/frames.py"
+    for end in ("\n\nDEFAULT_OPTIONS:", "\n\nclass Page("):  # StatementOptions and Result.
+        replace_in_file(frames, end, f'    label: str = ""\n{end}')
+    state = release / "driver/raftsql_driver/state.py"
+    replace_in_file(
+        state, "=StatementOptions(", '=StatementOptions(label=getattr(self, "label", ""),'
+    )
+    responder = release / "raftsql/session/open_requests.py"
+    done = "requests.done(self.request, FAILED if"
+    replace_in_file(responder, done, f"write = requests._open.get(self.request, [0])[0]; {done}")
+    result = "msgspec.Raw(result), index"
+    replace_in_file(responder, result, f'{result}, write.options.label if write else ""')
 
 
 class Machine(Node):
@@ -200,6 +220,27 @@ def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
     assert last.start().wait_for_exit() != 0
     assert "cluster version 2" in last.output().splitlines()[-1]
     assert last.data_files() == before
+
+
+def run_client(release: Path, machines: list[Machine]) -> list[str]:
+    """Run `upgrade_client` with the driver of `release`, and return its outcome for each node."""
+    program = Path(__file__).with_name("upgrade_client.py")
+    command = [sys.executable, "-P", program, *(machine.address for machine in machines)]
+    return json.loads(subprocess.check_output(command, env=environment(release), timeout=60))
+
+
+def test_mixed_cluster_serves_both_drivers(machines: list[Machine], release: Path) -> None:
+    first, second, old = nodes = leader_last(machines)
+    upgrade(first, release)
+    upgrade(second, release)
+    assert old.is_leader()
+    assert run_client(ROOT, nodes) == ["no label"] * 3
+    assert run_client(release, nodes) == ["rejected"] * 3
+
+    old.operator().run_all([f"raftsql transfer --url {old.address}"])
+    wait_until(lambda: first.is_leader() or second.is_leader(), "a leader of the new release")
+    assert run_client(ROOT, nodes) == ["no label"] * 3
+    assert run_client(release, nodes) == ["repeated", "repeated", "rejected"]
 
 
 def test_builds_that_compute_different_values(machines: list[Machine], release: Path) -> None:

@@ -15,9 +15,9 @@ import pytest
 from raftsql.replica.condition import Condition
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace
-from raftsql.replica.requests import StatementLimits
 from raftsql.sql.commands import ErrorCode, Failed
 from raftsql.storage import journal
+from raftsql_common.frames import StatementOptions, Timeouts
 from tests.support.running_replica import running
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
@@ -37,7 +37,9 @@ async def test_endless_write_times_out(tmp_path: Path, has_progress_handler: boo
         if not has_progress_handler:
             node.replica_loop.machine.connection.set_progress_handler(None)
         sql = f"{ENDLESS} INSERT INTO big SELECT i FROM n"
-        failed = await node.attempt(sql, limits=StatementLimits(timeout_ms=50))
+        failed = await node.attempt(
+            sql, options=StatementOptions(timeouts=Timeouts(statement_ms=50))
+        )
         assert isinstance(failed, Failed)
         assert failed.error_code is ErrorCode.STATEMENT_TIMEOUT
         assert "statement_timeout_ms" in failed.message

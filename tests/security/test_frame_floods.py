@@ -156,7 +156,7 @@ def test_body_with_millions_of_values(target: Target) -> None:
 @pytest.mark.parametrize("shape", ["padded frame", "several frames"])
 def test_large_message_must_be_one_exact_frame(target: Target, shape: str) -> None:
     if shape == "padded frame":
-        payload = b"\x91" + array(8_000_000, b"\x07")  # A Rollback with extra fields.
+        payload = b"\x91\xdf" + (8_000_000).to_bytes(4) + b"\xa2id\x07" * 8_000_000
     else:
         payload = frames.encode([frames.Run(n, 1, bytes(4 << 20)) for n in (1, 2)])
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:

@@ -18,7 +18,7 @@ import pytest
 
 import raftsql as client
 from raftsql_common import frames
-from raftsql_common.frames import CloseReason
+from raftsql_common.frames import CloseReason, StatementOptions
 from tests.support import usage
 from tests.support.nodes import Cluster, Node
 from tests.support.raw_client import RawClient, greeting, message
@@ -166,10 +166,10 @@ def test_rejects_out_of_range_session_fields(node: Node) -> None:
     with other_clients_work(node):
         body = frames.encode(frames.Statement("INSERT INTO t (y) VALUES (1)"))
         for fields in ([-1, 1, 1], [1, -1, 1], [1, 1, -1], [2**64 - 1, 1, 1]):
-            run = msgspec.msgpack.encode([[1, 1, 1, body, *fields]])
-            violation(node, message(run))
-        keep_forever = msgspec.msgpack.encode([[5, 1, b"nonce", 2**63]])
-        violation(node, message(keep_forever))
+            (rejected,) = exchange(node, frames.Run(1, 1, body, *fields))
+            assert rejected.error_code == frames.ErrorCode.UNREADABLE_REQUEST
+        (rejected,) = exchange(node, frames.OpenWriteSession(1, b"nonce", 2**63))
+        assert rejected.error_code == frames.ErrorCode.UNREADABLE_REQUEST
 
 
 def test_rejects_unknown_enum_values_per_request(node: Node) -> None:
@@ -178,13 +178,13 @@ def test_rejects_unknown_enum_values_per_request(node: Node) -> None:
         responses = exchange(
             node,
             frames.Run(1, 77, body),
-            frames.Run(2, 1, body, consistency=9),
+            frames.Run(2, 1, body, options=StatementOptions(consistency=9)),
             frames.Run(3, 1, body, transaction=1, begin=9),
             frames.Run(4, 1, body),
         )
         rejected = {f.id: f for f in responses if isinstance(f, frames.ErrorResponse)}
         assert sorted(rejected) == [1, 2, 3]
-        assert all("unknown" in f.message for f in rejected.values())
+        assert all("unknown" in f.message or "upgrade" in f.message for f in rejected.values())
 
 
 def test_oversized_message_closes_connection(node: Node) -> None:
@@ -265,8 +265,8 @@ def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
             (rejected,) = exchange(node, run)
             assert rejected.error_code == frames.ErrorCode.BAD_REQUEST
             assert "100000" in rejected.message
-        many_frames = message(head + frames.encode(frames.Release(0)) * number)
-        assert "length <= 1" in violation(node, many_frames)
+        many_frames = message(head + b"\x80" * number)
+        assert "too many values" in violation(node, many_frames)
         assert usage.peak_mb(node.process.pid) - before < 150
 
 

@@ -12,6 +12,7 @@ import pytest
 import raftsql as client
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from raftsql_common import frames
+from raftsql_common.frames import StatementOptions
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import Cluster, raftsql
@@ -71,7 +72,14 @@ def test_silent_client_is_passed_over_until_it_answers(
         timeouts = frames.Timeouts(60_000, 60_000, 60_000)
         begin = frames.Begin.DEFERRED
         silent.send(
-            frames.Run(7, frames.Work.EXECUTE, body, transaction=1, begin=begin, timeouts=timeouts)
+            frames.Run(
+                7,
+                frames.Work.EXECUTE,
+                body,
+                transaction=1,
+                begin=begin,
+                options=StatementOptions(timeouts=timeouts),
+            )
         )
         wait_until(lambda: nodes.status(leader)["transactions_waiting"] == 1, "one waiter")
         with ThreadPoolExecutor(1) as thread:

@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import msgspec
-
 from raftsql.auth.authenticator import Caller
 from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.limits.quota import Quotas
@@ -158,11 +156,6 @@ def decode_response(
         return frames.decode_rows(frame.rows)
     assert isinstance(frame, frames.ErrorResponse), f"not a response: {frame}"
     return frame
-
-
-def raw(*batch: list[Any]) -> bytes:
-    """Encode frames from plain lists, which bypasses the validation of the frame classes."""
-    return msgspec.msgpack.encode(list(batch))
 
 
 def single_node_stage(directory: Path) -> ReplicaHarness:

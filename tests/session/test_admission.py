@@ -8,10 +8,10 @@ import apsw
 import pytest
 
 from raftsql.session import admission
-from raftsql.session.admission import Admission, AdmittedRequest, settings_of
+from raftsql.session.admission import Admission, AdmittedRequest
 from raftsql.sql.admission import InvalidValue, StatementCache
 from raftsql.sql.classify import Mode, StatementKind
-from raftsql.sql.commands import ErrorCode, Failed, Settings, decode_script
+from raftsql.sql.commands import ErrorCode, Failed, decode_script
 from raftsql_common.frames import Many, Run, Statement, Work, encode
 from raftsql_common.tokens import Control
 
@@ -177,11 +177,6 @@ def test_rejects_rollback_and_savepoints_in_script(validator: Admission, text: s
 def test_one_invalid_statement_rejects_whole_script(validator: Admission) -> None:
     failed = rejected(validator, script("INSERT INTO t VALUES (1); DETACH y"))
     assert failed.error_code is ErrorCode.NONDETERMINISTIC
-
-
-def test_ignores_unknown_settings() -> None:
-    assert settings_of(Run(1, 1, b"", settings=0xFF)) == Settings(63)
-    assert settings_of(Run(1, 1, b"", settings=-64)) == Settings(0)
 
 
 def test_validates_in_either_mode(validator: Admission) -> None:

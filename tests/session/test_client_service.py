@@ -29,9 +29,15 @@ from raftsql.session.metrics import Client
 from raftsql.util import time_slices
 from raftsql.util.jobs import Jobs
 from raftsql_common import frames
-from raftsql_common.frames import PREAMBLE, CloseReason, Statement, encode
+from raftsql_common.frames import (
+    PREAMBLE,
+    CloseReason,
+    Statement,
+    StatementOptions,
+    encode,
+)
 from tests.support.grpc_calls import without_users
-from tests.support.raw_client import greeting, message
+from tests.support.raw_client import greeting, message, with_fields
 from tests.support.running_replica import RunningReplica, running
 from tests.support.waiting import until
 
@@ -481,7 +487,13 @@ async def test_stops_reading_from_client_that_never_reads(
     (stream,) = service.streams
     wire.protocol.pause_writing()
     for number in range(1, 50):
-        wire.send(run(number, "SELECT hex(zeroblob(1000))", consistency=frames.Consistency.STALE))
+        wire.send(
+            run(
+                number,
+                "SELECT hex(zeroblob(1000))",
+                options=StatementOptions(consistency=frames.Consistency.STALE),
+            )
+        )
         await until(lambda: stream.responses.size > 1_000)
     await settle()
     assert len(wire.unread) > 40
@@ -560,3 +572,41 @@ async def test_drain_times_out_and_rejects_new_clients(
     await service.drain_clients(0.02)
     assert len(service.streams) == 1
     await assert_unavailable(service)
+
+
+@pytest.mark.parametrize("sender", [0, 2], ids=["driver", "follower"])
+async def test_unreadable_request_fails_alone(service: ClientService, sender: int) -> None:
+    wire = await connect(service, node=sender)
+    insert = run(1, "INSERT INTO t VALUES (1)")
+    options = [{"new": 1}, {"timeouts": {"new": 1}}, {"settings": 64}, {"consistency": 9}]
+    unreadable = [
+        with_fields(insert, new=1),
+        with_fields(insert, type=99),
+        {"type": 1, "id": 1},
+        *(with_fields(insert, options=value) for value in options),
+    ]
+    wire.send(with_fields(insert, body=bytes(frames.MAX_BATCH_BYTES), new=1))
+    wire.send(*unreadable, run(2, "INSERT INTO t VALUES (2) RETURNING rowid"))
+    errors = []
+    while not isinstance(response := await wire.next(), frames.Result):
+        if not isinstance(response, frames.Leader):
+            errors.append((response.id, response.error_code))
+    assert errors == [(1, frames.ErrorCode.UNREADABLE_REQUEST)] * (1 + len(unreadable))
+    assert frames.decode_result(response.payload).rows == [[1]]
+
+
+async def test_unreadable_cancel_disconnects_only_a_driver(service: ClientService) -> None:
+    driver = await connect(service)
+    follower = await connect(service, node=2)
+    for wire in driver, follower:
+        wire.send(with_fields(frames.Cancel(1), new=1), frames.Validate(2, "SELECT 1"))
+    assert await driver.close_reason() == frames.CloseReason.UNREADABLE
+    while isinstance(response := await follower.next(), frames.Leader):
+        pass
+    assert response.id == 2
+
+
+async def test_rejects_hello_with_unknown_field(service: ClientService) -> None:
+    wire = FakeConnection(service)
+    wire.send_bytes(greeting(with_fields(frames.Hello(frames.PROTOCOL), new=1)))
+    assert await wire.close_reason() == frames.CloseReason.UNREADABLE

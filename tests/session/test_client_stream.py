@@ -37,13 +37,14 @@ from raftsql_common.frames import (
     Rollback,
     Run,
     Statement,
+    StatementOptions,
     Validate,
     Work,
     decode_client_frames,
     encode,
 )
 from tests.replica.reads.test_reads import reply_to_reads
-from tests.session.stream_harness import StreamHarness, decode_response, raw, single_node_stage
+from tests.session.stream_harness import StreamHarness, decode_response, single_node_stage
 from tests.support.replica_harness import ReplicaHarness, command
 
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 25000)"
@@ -110,7 +111,7 @@ def test_leader_does_not_decode_an_admitted_write_again(
 
 def test_settings_come_from_each_request(harness: StreamHarness) -> None:
     assert harness.execute("PRAGMA foreign_keys = OFF") == Done(0, 0)
-    response = harness.execute("PRAGMA foreign_keys", settings=0)
+    response = harness.execute("PRAGMA foreign_keys", options=StatementOptions(settings=0))
     assert isinstance(response, Done)
     assert response.rows == [[0]]
 
@@ -232,18 +233,18 @@ def test_pipeline_that_arrives_after_its_outcome_query_is_not_applied(
 @pytest.mark.parametrize(
     "frame",
     [
-        [1, 1, 1, b"", -1],
-        [1, 1, 1, b"", 1 << 63],
-        [1, 1, 1, b"", 1, -1],
-        [1, 1, 1, b"", 1, 1, -1],
-        [1, -1, 1, b""],
-        [6, 1, 1, -1, 1, 1],
-        [5, 1, b"nonce", (1 << 64) - 1],
-        [5, 1, b"nonce", -1],
-        [5, 1, b"", 1000],
-        [5, 1, b"n" * 65, 1000],
-        [2, 1, -1],
-        [99, 1],
+        Run(1, 1, b"", session=-1),
+        Run(1, 1, b"", session=1 << 63),
+        Run(1, 1, b"", sequence=-1),
+        Run(1, 1, b"", acknowledged=-1),
+        Run(-1, 1, b""),
+        frames.Commit(1, 1, session=-1),
+        frames.OpenWriteSession(1, b"nonce", (1 << 64) - 1),
+        frames.OpenWriteSession(1, b"nonce", -1),
+        frames.OpenWriteSession(1, b"", 1000),
+        frames.OpenWriteSession(1, b"n" * 65, 1000),
+        frames.Fetch(1, -1),
+        {"type": 99, "id": 1},
         ["x"],
         7,
     ],
@@ -254,13 +255,7 @@ def test_rejects_frame_with_out_of_range_field(frame: Any) -> None:
     An out-of-range value would not fit in the log entry's header, or could never be applied.
     """
     with pytest.raises(msgspec.MsgspecError):
-        frames.decode_client_frames(raw(frame))
-
-
-def test_rejects_unknown_trailing_field() -> None:
-    assert frames.decode_client_frames(raw([7, 1, 1])) == [Rollback(1, 1)]
-    with pytest.raises(msgspec.ValidationError):
-        frames.decode_client_frames(raw([7, 1, 1, "new"]))
+        frames.decode_client_frames(encode([frame]))
 
 
 def test_rejects_parameters_shared_by_several_statements(harness: StreamHarness) -> None:
@@ -286,8 +281,8 @@ def test_retry_gets_first_result_when_disks_are_full(harness: StreamHarness) -> 
 
 @pytest.mark.parametrize(
     "fields",
-    [{"work": 77}, {"consistency": 9}, {"transaction": 3, "begin": 9}],
-    ids=["work", "consistency", "begin"],
+    [{"work": 77}, {"transaction": 3, "begin": 9}],
+    ids=["work", "begin"],
 )
 def test_rejects_unknown_enum_value_from_newer_client(
     harness: StreamHarness, fields: dict[str, int]
@@ -368,7 +363,13 @@ def test_closes_cursor_of_read_that_finishes_after_disconnect(harness: StreamHar
 
 
 def test_disconnect_cancels_read_waiting_for_bookmark(harness: StreamHarness) -> None:
-    harness.send(harness.run("SELECT 1", consistency=frames.Consistency.SESSION, token=1 << 40))
+    harness.send(
+        harness.run(
+            "SELECT 1",
+            options=StatementOptions(consistency=frames.Consistency.SESSION),
+            token=1 << 40,
+        )
+    )
     assert len(harness.stage.replica.reads) == 1
     harness.stream.close()
     harness.stage.advance(1)
@@ -376,7 +377,9 @@ def test_disconnect_cancels_read_waiting_for_bookmark(harness: StreamHarness) ->
 
 
 def test_cancels_waiting_read(harness: StreamHarness) -> None:
-    run = harness.run("SELECT 1", consistency=frames.Consistency.SESSION, token=1 << 40)
+    run = harness.run(
+        "SELECT 1", options=StatementOptions(consistency=frames.Consistency.SESSION), token=1 << 40
+    )
     harness.send(run)
     harness.send(Cancel(run.id))
     harness.stage.advance(1)
@@ -412,7 +415,9 @@ def test_follower_forwards_waiting_reads_during_a_long_replay(follower: StreamHa
     stage.io.database_paused = True
     stage.replicate(command(index, stage.node.term, "CREATE TABLE slow (x)"))
     waiting = follower.run("SELECT 1")
-    session = follower.run("SELECT 2", consistency=Consistency.SESSION, token=index)
+    session = follower.run(
+        "SELECT 2", options=StatementOptions(consistency=Consistency.SESSION), token=index
+    )
     follower.stream.receive([waiting, session])
     stage.pump()
     reply_to_reads(stage, index)
@@ -425,12 +430,18 @@ def test_follower_forwards_waiting_reads_during_a_long_replay(follower: StreamHa
     ]
     retries = [
         follower.run("SELECT 1"),
-        follower.run("SELECT 2", consistency=Consistency.SESSION, token=index),
+        follower.run(
+            "SELECT 2", options=StatementOptions(consistency=Consistency.SESSION), token=index
+        ),
     ]
     follower.send(*retries)
     assert forwarded == retries
-    assert follower.execute("SELECT 2", consistency=Consistency.SESSION) == [[2]]
-    assert follower.execute("SELECT 3", consistency=Consistency.STALE) == [[3]]
+    assert follower.execute(
+        "SELECT 2", options=StatementOptions(consistency=Consistency.SESSION)
+    ) == [[2]]
+    assert follower.execute(
+        "SELECT 3", options=StatementOptions(consistency=Consistency.STALE)
+    ) == [[3]]
 
     stage.io.database_paused = False
     stage.settle()
@@ -782,7 +793,9 @@ def test_raising_a_timeout_requires_schema_permission(
     harness: StreamHarness, user: User, requested_ms: int, expected_ms: int
 ) -> None:
     client = logged_in(user, harness.stage)
-    result = client.execute("PRAGMA statement_timeout", timeouts=frames.Timeouts(requested_ms))
+    result = client.execute(
+        "PRAGMA statement_timeout", options=StatementOptions(timeouts=frames.Timeouts(requested_ms))
+    )
     assert result.rows == [[expected_ms]]
 
 
@@ -794,7 +807,9 @@ def test_extended_idle_timeout_applies_only_while_no_writer_waits(
     harness: StreamHarness, is_contended: bool
 ) -> None:
     insert = "INSERT INTO t (y) VALUES (1)"
-    harness.execute(insert, transaction=1, begin=Begin.IMMEDIATE, timeouts=PATIENT)
+    harness.execute(
+        insert, transaction=1, begin=Begin.IMMEDIATE, options=StatementOptions(timeouts=PATIENT)
+    )
     harness.stage.advance(65_000)
     if is_contended:
         waiting = harness.stage.write(insert)
@@ -806,17 +821,19 @@ def test_extended_idle_timeout_applies_only_while_no_writer_waits(
 @pytest.mark.parametrize(
     ("timeouts", "survives"),
     [
-        (None, False),
+        (frames.Timeouts(), False),
         (frames.Timeouts(transaction_ms=600_000), False),
         (frames.Timeouts(idle_ms=600_000), False),
         (frames.Timeouts(transaction_ms=600_000, idle_ms=600_000), True),
     ],
 )
 def test_raised_timeouts_let_a_transaction_block_writers_for_five_minutes(
-    harness: StreamHarness, timeouts: frames.Timeouts | None, survives: bool
+    harness: StreamHarness, timeouts: frames.Timeouts, survives: bool
 ) -> None:
     insert = "INSERT INTO t (y) VALUES (1)"
-    harness.execute(insert, transaction=1, begin=Begin.IMMEDIATE, timeouts=timeouts)
+    harness.execute(
+        insert, transaction=1, begin=Begin.IMMEDIATE, options=StatementOptions(timeouts=timeouts)
+    )
     waiting = harness.stage.write(insert)
     harness.stage.advance(300_000)
     result = harness.execute("COMMIT", transaction=1)

@@ -17,6 +17,7 @@ from raftsql.session import forwarding
 from raftsql.session.forwarding import Upstream, unresponsive_peers
 from raftsql.sql.commands import Done, ErrorCode, Failed, encode
 from raftsql_common import frames
+from tests.support.raw_client import with_fields
 from tests.support.running_replica import running
 from tests.support.waiting import until
 
@@ -464,3 +465,23 @@ async def test_peer_is_unresponsive_after_two_election_timeouts(
         assert (2 in unresponsive_peers(alone.database.group)) is expected
         node.become_follower(node.term + 1)
         assert not unresponsive_peers(alone.database.group), "only a leader tracks its peers"
+
+
+async def test_unreadable_response_fails_only_its_request(start: Start) -> None:
+    leader, upstream = await start()
+    client = FakeClient()
+    upstream.forward(run(7), client)
+    upstream.forward(run(8), client)
+    _, first, second = await leader.wait_for_frames(3)
+    leader.send({"type": 99}, with_fields(result(first.id), new=1), result(second.id))
+    responses = dict(await client.wait_for_responses(2))
+    assert responses[7].error_code == ErrorCode.UNREADABLE_RESPONSE
+    assert isinstance(responses[8], frames.Result)
+
+
+@pytest.mark.parametrize("greeting", [{"type": 0}, frames.Fatal(frames.CloseReason.UNREADABLE, "")])
+async def test_unreadable_handshake_is_not_retried(start: Start, greeting: Any) -> None:
+    leader, upstream = await start()
+    leader.greeting = greeting
+    upstream.forward(run(7), client := FakeClient())
+    assert await client.wait_for_responses(1) == [(7, ErrorCode.UNREADABLE_REQUEST)]

@@ -20,13 +20,26 @@ from raftsql.session.forwarding import ForwardingNode
 from raftsql.sql.commands import Consistency, Done, ErrorCode
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from raftsql_common import frames
-from raftsql_common.frames import Begin, Commit, Fetch, Rollback, Run, Statement, Work, encode
+from raftsql_common.frames import (
+    Begin,
+    Commit,
+    Fetch,
+    Rollback,
+    Run,
+    Statement,
+    StatementOptions,
+    Work,
+    encode,
+)
 from tests.session.stream_harness import StreamHarness, decode_response, single_node_stage
 from tests.session.test_client_stream import ANN, EVE, NUMBERS, REA, logged_in
 from tests.support.replica_harness import ReplicaHarness
 
 INSERT = "INSERT INTO t (y) VALUES (1)"
-NEVER: dict[str, Any] = {"consistency": Consistency.SESSION, "token": 1 << 40}
+NEVER: dict[str, Any] = {
+    "options": StatementOptions(consistency=Consistency.SESSION),
+    "token": 1 << 40,
+}
 """The fields of a read that waits for a bookmark that doesn't exist."""
 
 

@@ -31,7 +31,12 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError
 from sqlalchemy.pool import QueuePool
 
 import raftsql
-from raftsql_common.frames import Consistency, ErrorCode, ErrorResponse, Run
+from raftsql_common.frames import (
+    Consistency,
+    ErrorCode,
+    ErrorResponse,
+    Run,
+)
 from raftsql_driver.conninfo import parse
 from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
 from tests.driver import fake
@@ -367,7 +372,7 @@ def test_too_stale_node_does_not_prevent_connecting(
     run = fake.Connection.run
 
     async def respond_too_stale(self: fake.Connection, request: Run) -> Any:
-        if request.consistency == Consistency.STALE and request.max_staleness_ms:
+        if request.options.consistency == Consistency.STALE and request.options.max_staleness_ms:
             return ErrorResponse(request.id, ErrorCode.TOO_STALE, "the leader is unreachable")
         return await run(self, request)
 

@@ -7,12 +7,19 @@ import ssl
 from collections import deque
 from typing import Any
 
+from msgspec import msgpack
+
 from raftsql_common import frames
 
 
 def message(payload: bytes) -> bytes:
     """Return a message with an arbitrary payload."""
     return len(payload).to_bytes(4, "big") + payload
+
+
+def with_fields(frame: Any, **fields: Any) -> dict[str, Any]:
+    """Return a frame with fields that its class would not allow, as a later release may send."""
+    return {**msgpack.decode(frames.encode(frame)), **fields}
 
 
 def greeting(hello: frames.Hello | None = None) -> bytes:

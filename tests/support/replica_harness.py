@@ -40,7 +40,7 @@ from raftsql.raft.messages import (
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, Replica
-from raftsql.replica.requests import Read, StatementLimits, Write
+from raftsql.replica.requests import Read, Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
@@ -57,7 +57,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from raftsql.sql.cost import Obstacle
-from raftsql_common.frames import decode_rows
+from raftsql_common.frames import StatementOptions, Timeouts, decode_rows
 from tests.support.engine import logged_write
 from tests.support.readers import Readers
 
@@ -373,11 +373,17 @@ class ReplicaHarness:
         return reply.done
 
     def read(
-        self, sql: str, level: Consistency = Consistency.LINEARIZABLE, **fields: Any
+        self,
+        sql: str,
+        level: Consistency = Consistency.LINEARIZABLE,
+        *,
+        max_staleness_ms: int = 0,
+        **fields: Any,
     ) -> RecordingReply:
         """Start a read."""
         reply = RecordingReply()
-        self.replica.read(Read(sql, None, reply, level, **fields))
+        options = StatementOptions(consistency=level, max_staleness_ms=max_staleness_ms)
+        self.replica.read(Read(sql, None, reply, options=options, **fields))
         self.replica.reads.begin()
         return reply
 
@@ -432,8 +438,8 @@ class Client:
         """Run a statement, or several as one request."""
         reply = RecordingReply()
         statements = [Statement(sql) for sql in texts]
-        limits = StatementLimits(timeout_ms)
-        request = TransactionRequest(statements, reply, deadline_ms, limits=limits)
+        options = StatementOptions(timeouts=Timeouts(statement_ms=timeout_ms))
+        request = TransactionRequest(statements, reply, deadline_ms, options=options)
         reply.ping = lambda: self._ping(request)
         self.transaction.execute(request, None)
         self.harness.replica.advance()

@@ -29,7 +29,7 @@ from raftsql.sql.commands import (
 )
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
-from raftsql_common.frames import decode_rows
+from raftsql_common.frames import StatementOptions, decode_rows
 from tests.support.waiting import until
 
 TIMEOUT_SECONDS = 20.0
@@ -101,7 +101,7 @@ class RunningReplica:
     def ask(self, sql: str, **fields: Any) -> tuple[Read, asyncio.Future[Any]]:
         """Start a read. Return the read and a future for its result."""
         reply = FutureResponder()
-        fields.setdefault("consistency", Consistency.STALE)
+        fields.setdefault("options", StatementOptions(consistency=Consistency.STALE))
         read = Read(sql, fields.pop("parameters", None), reply, **fields)
         self.replica_loop.replica.read(read)
         self.replica_loop.replica.reads.begin()

@@ -13,7 +13,7 @@ from raftsql_driver.connection import fast_path
 from raftsql_driver.connection.base import BaseConnection
 from raftsql_driver.connection.callback_methods import AsyncCallbackMethods
 from raftsql_driver.connection.cursor_base import BaseCursor, given_options
-from raftsql_driver.connection.executor import ExecuteArguments, ValidationResult
+from raftsql_driver.connection.executor import ValidationResult
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     ConnInfo,
@@ -28,6 +28,7 @@ from raftsql_driver.local.reads import LocalReads
 from raftsql_driver.network.transport_async import AsyncCluster, shared_cluster
 from raftsql_driver.rows import RowT
 from raftsql_driver.sql.conversion import Parameters
+from raftsql_driver.state import Overrides
 from raftsql_driver.steps import (
     Compute,
     LocalQuery,
@@ -225,12 +226,17 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
             raise
 
     async def _read_locally(
-        self, local: LocalReads, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments
+        self,
+        local: LocalReads,
+        cursor: AsyncCursor[Any],
+        sql: str,
+        parameters: Parameters | None,
+        overrides: Overrides,
     ) -> bool:
         """Run a statement on the local replica. Return False if it must go to the cluster."""
         if self._cluster.loop is not asyncio.get_running_loop():
             return False  # The regular path raises the error.
-        query = self._local_query(local, cursor, *arguments)
+        query = self._local_query(local, cursor, sql, parameters, overrides)
         if query is None:
             return False
         result = await query.replica.read_async(query)
@@ -241,12 +247,18 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         self._store_local(local, cursor, query.sql, result)
         return True
 
-    async def _execute_now(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> None:
+    async def _execute_now(
+        self,
+        cursor: AsyncCursor[Any],
+        sql: str,
+        parameters: Parameters | None,
+        overrides: Overrides,
+    ) -> None:
         """Execute a statement, using the fast path if possible."""
         cluster = self._cluster
-        attempt = fast_path.prepare(self._executor, cursor, *arguments)
+        attempt = fast_path.prepare(self._executor, cursor, sql, parameters, overrides)
         if attempt is None:
-            return await run(cluster, self._executor.execute(cursor, *arguments))
+            return await run(cluster, self._executor.execute(cursor, sql, parameters, overrides))
         future = cluster.begin(attempt[1])
         try:
             if future is None:
@@ -547,19 +559,23 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
         Raises:
             Error: See [`Cursor.execute()`][raftsql.Cursor.execute].
         """
-        arguments = self, sql, parameters, consistency or self.consistency, timeout
+        overrides = Overrides(consistency=consistency or self.consistency, timeout=timeout)
         connection = self._connection
         local = connection._local
         try:
-            if local is not None and await connection._read_locally(local, *arguments):
+            if local is not None and await connection._read_locally(
+                local, self, sql, parameters, overrides
+            ):
                 return self
             if connection._traced or connection._cluster.loop is not asyncio.get_running_loop():
-                await connection._run(connection._executor.execute(*arguments))
+                await connection._run(
+                    connection._executor.execute(self, sql, parameters, overrides)
+                )
             elif connection._transactions.is_free:
-                await connection._execute_now(*arguments)
+                await connection._execute_now(self, sql, parameters, overrides)
             else:
                 async with connection._lock:
-                    await connection._execute_now(*arguments)
+                    await connection._execute_now(self, sql, parameters, overrides)
         except Error as error:
             hide_frames(error)
             raise

@@ -20,14 +20,15 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from raftsql_driver import errors
 from raftsql_driver.connection.cursor_base import AnyCursor
-from raftsql_driver.connection.executor import ExecuteArguments, Executor
+from raftsql_driver.connection.executor import Executor
 from raftsql_driver.conninfo import ConnInfo, ConsistencyLevel, IsolationLevel, Options
 from raftsql_driver.constants import LIMITS, SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER
 from raftsql_driver.errors import InvalidType, describe_type, public_name
 from raftsql_driver.local.reads import LocalReads
 from raftsql_driver.network.cluster import BaseCluster
 from raftsql_driver.rows import RowFactory
-from raftsql_driver.state import ConnectionState
+from raftsql_driver.sql.conversion import Parameters
+from raftsql_driver.state import ConnectionState, Overrides
 from raftsql_driver.steps import LocalQuery, LocalRows, Steps
 from raftsql_driver.transactions.control import TransactionControl
 
@@ -343,13 +344,18 @@ class BaseConnection(Generic[CursorT]):
             self._local = LocalReads(self._state)
 
     def _local_query(
-        self, local: LocalReads, cursor: AnyCursor, *arguments: *ExecuteArguments
+        self,
+        local: LocalReads,
+        cursor: AnyCursor,
+        sql: str,
+        parameters: Parameters | None,
+        overrides: Overrides,
     ) -> LocalQuery | None:
         """Return the query for a statement, or None if the statement must go to the cluster."""
         transactions = self._transactions
         if transactions.current is not None or transactions.queue is not None or cursor._closed:
             return None
-        query = local.query(*arguments)
+        query = local.query(sql, parameters, overrides)
         if query is not None and cursor._is_used:
             cursor._reset_result()
         return query

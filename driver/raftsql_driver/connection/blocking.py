@@ -15,7 +15,7 @@ from raftsql_driver.connection import fast_path
 from raftsql_driver.connection.base import BaseConnection
 from raftsql_driver.connection.callback_methods import CallbackMethods
 from raftsql_driver.connection.cursor_base import BaseCursor, given_options
-from raftsql_driver.connection.executor import ExecuteArguments, ValidationResult
+from raftsql_driver.connection.executor import ValidationResult
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     AddressOptions,
@@ -49,6 +49,7 @@ from raftsql_driver.network.transport import (
 from raftsql_driver.rows import RowFactory, RowT
 from raftsql_driver.sql import export
 from raftsql_driver.sql.conversion import Parameters
+from raftsql_driver.state import Overrides
 from raftsql_driver.steps import (
     Compute,
     LocalQuery,
@@ -187,10 +188,15 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         self._transactions.after_fork()
 
     def _read_locally(
-        self, local: LocalReads, cursor: Cursor[Any], *arguments: *ExecuteArguments
+        self,
+        local: LocalReads,
+        cursor: Cursor[Any],
+        sql: str,
+        parameters: Parameters | None,
+        overrides: Overrides,
     ) -> bool:
         """Run a statement on the local replica. Return False if it must go to the cluster."""
-        query = self._local_query(local, cursor, *arguments)
+        query = self._local_query(local, cursor, sql, parameters, overrides)
         if query is None:
             return False
         result = query.replica.read(query)
@@ -201,11 +207,13 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         self._store_local(local, cursor, query.sql, result)
         return True
 
-    def _execute_now(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> None:
+    def _execute_now(
+        self, cursor: Cursor[Any], sql: str, parameters: Parameters | None, overrides: Overrides
+    ) -> None:
         """Execute a statement, using the fast path if possible."""
-        attempt = fast_path.prepare(self._executor, cursor, *arguments)
+        attempt = fast_path.prepare(self._executor, cursor, sql, parameters, overrides)
         if attempt is None:
-            return run(self._cluster, self._executor.execute(cursor, *arguments))
+            return run(self._cluster, self._executor.execute(cursor, sql, parameters, overrides))
         try:
             outcome = self._cluster.request(attempt[1])
         except BaseException:  # KeyboardInterrupt, or the node rejected the handshake.
@@ -628,18 +636,20 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
             TimedOut: The call's timeout or the statement timeout expired.
             OutcomeUnknown: The write may or may not have been applied.
         """
-        arguments = self, sql, parameters, consistency or self.consistency, timeout
+        overrides = Overrides(consistency=consistency or self.consistency, timeout=timeout)
         connection = self._connection
         local = connection._local
         try:
-            if local is not None and connection._read_locally(local, *arguments):
+            if local is not None and connection._read_locally(
+                local, self, sql, parameters, overrides
+            ):
                 return self
             if connection._traced or connection._cluster.is_inherited:
-                connection._run(connection._executor.execute(*arguments))
+                connection._run(connection._executor.execute(self, sql, parameters, overrides))
             elif connection._transactions.is_free:
-                connection._execute_now(*arguments)
+                connection._execute_now(self, sql, parameters, overrides)
             else:
-                connection._exclusively(connection._execute_now, *arguments)
+                connection._exclusively(connection._execute_now, self, sql, parameters, overrides)
         except Error as error:
             hide_frames(error)
             raise

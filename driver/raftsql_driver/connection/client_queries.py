@@ -21,7 +21,7 @@ from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.local.copy import Copy, Query
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.statements import StatementTraits, statement_traits
-from raftsql_driver.state import ConnectionState, rejection
+from raftsql_driver.state import NO_OVERRIDES, ConnectionState, Overrides, rejection
 from raftsql_driver.steps import Compute, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
 from raftsql_driver.transactions.remote import RemoteTransaction
@@ -45,7 +45,7 @@ class ClientQueries:
         self._checked_in: RemoteTransaction | None = None
         """The transaction that was open during the last `check_schema`, if any."""
 
-    def check_schema(self, deadline: float, consistency: str | None = None) -> Steps[None]:
+    def check_schema(self, deadline: float, overrides: Overrides = NO_OVERRIDES) -> Steps[None]:
         """Find out whether another client has changed the schema, which may now use an override.
 
         A pipeline's batch and an open transaction are checked only once.
@@ -53,13 +53,13 @@ class ClientQueries:
         current = self._transactions.current
         if self._transactions.queue or (current is not None and current is self._checked_in):
             return
-        ((version,),) = yield from self._read_aside(_SCHEMA_VERSION, deadline, consistency)
+        ((version,),) = yield from self._read_aside(_SCHEMA_VERSION, deadline, overrides)
         self._state.features.note_schema_version(version)
         self._checked_in = current if current is not None and current.open else None
 
-    def ask_schema_version(self, deadline: float, consistency: str | None) -> Steps[Wait | None]:
+    def ask_schema_version(self, deadline: float, overrides: Overrides) -> Steps[Wait | None]:
         """Send the query of `check_schema` without waiting. Return None if no stream is open."""
-        cluster, run = self._state.cluster, self._state.make_run(_SCHEMA_VERSION, consistency)
+        cluster, run = self._state.cluster, self._state.make_run(_SCHEMA_VERSION, overrides)
         node = retries.next_attempt(cluster.state, run, deadline).node
         if (stream := cluster.streams.get(node)) is None:
             return None
@@ -87,7 +87,7 @@ class ClientQueries:
         if traits.keyword in ("PRAGMA", "EXPLAIN"):
             return None
         if features.needs_schema:
-            rows = yield from self._read_aside(_SCHEMA, deadline, None)
+            rows = yield from self._read_aside(_SCHEMA, deadline, NO_OVERRIDES)
             features.use_schema(map(Definition._make, rows))
         need = features.need(sql, parameters, is_query=traits.reads)
         if need is not None and (not traits.reads or self._transactions.queue is not None):
@@ -103,11 +103,9 @@ class ClientQueries:
                 raise rejection(need)
             yield row
 
-    def _read_aside(
-        self, body: bytes, deadline: float, consistency: str | None
-    ) -> Steps[list[Any]]:
+    def _read_aside(self, body: bytes, deadline: float, overrides: Overrides) -> Steps[list[Any]]:
         """Return a query's rows, without beginning a transaction or fixing its snapshot."""
-        current, run = self._transactions.current, self._state.make_run(body, consistency)
+        current, run = self._transactions.current, self._state.make_run(body, overrides)
         if current is not None and current.open:
             result = yield from current.execute(run, deadline, reads=True)
         else:
@@ -123,7 +121,7 @@ class ClientQueries:
         parameters: Any,
         need: Need,
         *,
-        consistency: str | None,
+        overrides: Overrides,
         deadline: float,
         alone: bool,
     ) -> Steps[tuple[list[Column], list[Any]]]:
@@ -135,7 +133,7 @@ class ClientQueries:
             return state.interrupts != interrupts or clock() > deadline
 
         def read(body: bytes, consume: Callable[[list[Any]], None], *texts: str) -> Steps[None]:
-            run = state.make_run(body, consistency)
+            run = state.make_run(body, overrides)
             result = yield from self._transactions.send(run, traits, deadline, *texts, alone=alone)
             yield from self._fetch(result, consume, deadline)
 

@@ -25,7 +25,6 @@ from raftsql_common.frames import (
     Page,
     Release,
     Result,
-    decode_result,
 )
 from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.errors import (
@@ -39,7 +38,7 @@ from raftsql_driver.errors import (
     from_failed,
     public_name,
 )
-from raftsql_driver.failover.retries import StatementResult, budget_ms, next_id
+from raftsql_driver.failover.retries import StatementResult, budget_ms, decode_result, next_id
 from raftsql_driver.network.cluster import BaseCluster
 from raftsql_driver.rows import (
     Description,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
@@ -41,15 +41,12 @@ from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql import conversion, dumps, statements
 from raftsql_driver.sql.conversion import Parameters, chunks
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
-from raftsql_driver.state import ConnectionState
+from raftsql_driver.state import NO_OVERRIDES, ConnectionState, Overrides
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions import bulk
 from raftsql_driver.transactions.control import Queued, TransactionControl
 
 T = TypeVar("T")
-
-ExecuteArguments: TypeAlias = tuple[str, Parameters | None, str | None, float | None]
-"""The arguments of `execute`: the SQL, the parameters, the consistency level and the timeout."""
 
 
 class ValidationResult(NamedTuple):
@@ -83,24 +80,25 @@ class Executor:
         self._cache_size = -2000
         """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
 
-    def execute(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Steps[None]:
+    def execute(
+        self, cursor: AnyCursor, sql: str, parameters: Parameters | None, overrides: Overrides
+    ) -> Steps[None]:
         """Execute one statement, and store its result in the cursor."""
         state = self.state
-        sql, parameters, consistency, timeout = arguments
         cursor._check_open()
-        deadline = state.deadline(timeout)
+        deadline = state.deadline(overrides.timeout)
         traits = statement_traits(state.check_sql(sql))
         if (yield from self.start(cursor, sql, traits, deadline)):
             values = conversion.parameters(sql, parameters)
             state.check_parameter_count(values)
             body = conversion.pack(sql[: traits.end], values)
-            alone = traits.reads and consistency is not None
+            alone = traits.reads and overrides.consistency is not None
             if state.features.overrides:
                 if state.features.is_known_to_need_nothing(sql, values) and (
-                    yield from self._try_query(cursor, sql, body, consistency, deadline)
+                    yield from self._try_query(cursor, sql, body, overrides, deadline)
                 ):
                     return
-                yield from self._client.check_schema(deadline, consistency)
+                yield from self._client.check_schema(deadline, overrides)
             if state.features.may_need and (
                 need := (yield from self._client.need(sql, traits, values, deadline))
             ):
@@ -110,18 +108,18 @@ class Executor:
                         traits,
                         values,
                         need,
-                        consistency=consistency,
+                        overrides=overrides,
                         deadline=deadline,
                         alone=alone,
                     )
                 cursor._lastrowid = state.last_rowid
                 cursor._load(rows, columns)
             else:
-                run = state.make_run(body, consistency)
+                run = state.make_run(body, overrides)
                 yield from self.submit(cursor, sql, traits, run, deadline, alone=alone)
 
     def _try_query(
-        self, cursor: AnyCursor, sql: str, body: bytes, consistency: str | None, deadline: float
+        self, cursor: AnyCursor, sql: str, body: bytes, overrides: Overrides, deadline: float
     ) -> Steps[bool]:
         """Run a query outside a transaction, and check the schema in the same round trip.
 
@@ -131,15 +129,15 @@ class Executor:
         state, transactions, traits = self.state, self.transactions, statement_traits(sql)
         if not traits.reads or transactions.current is not None or transactions.queue is not None:
             return False
-        if not transactions.autocommit and consistency is None:
+        if not transactions.autocommit and overrides.consistency is None:
             level = conninfo.LEVELS[state.consistency]
             if transactions.begins_before(traits, level) is not Begin.NO:
                 return False
         known = state.features.schema_version  # Another thread or task may update it.
-        if (asked := (yield from self._client.ask_schema_version(deadline, consistency))) is None:
+        if (asked := (yield from self._client.ask_schema_version(deadline, overrides))) is None:
             return False
         try:
-            run = state.make_run(body, consistency)
+            run = state.make_run(body, overrides)
             yield from self.submit(cursor, sql, traits, run, deadline, alone=True)
         except Error as error:
             is_from_sqlite = error._error_code == ErrorCode.SQL
@@ -233,7 +231,7 @@ class Executor:
         if state.features.has_time_zone:
             rows = self._client.checked_rows(sql, rows)
         changed = written = 0
-        make_run = partial(state.make_run, consistency=None, work=Work.MANY)
+        make_run = partial(state.make_run, work=Work.MANY)
         next_deadline = partial(state.deadline, timeout)
 
         def send(body: bytes) -> Steps[int]:
@@ -335,10 +333,10 @@ class Executor:
             alone = transactions.is_legacy
             if need is not None:
                 yield from self._client.run(
-                    sql, traits, None, need, consistency=None, deadline=deadline, alone=alone
+                    sql, traits, None, need, overrides=NO_OVERRIDES, deadline=deadline, alone=alone
                 )
             elif traits.control is Control.NONE:
-                run = state.make_run(conversion.pack(sql, None), None)
+                run = state.make_run(conversion.pack(sql, None))
                 steps = transactions.send(run, traits, deadline, sql, alone=alone)
                 yield from self.complete(traits, steps)
             else:
@@ -364,7 +362,7 @@ class Executor:
         except UnicodeEncodeError as error:
             message = "invalid Unicode in script: it contains a lone surrogate"
             raise InvalidUnicode(message, error) from None
-        run = self.state.make_run(body, None, Work.SCRIPT)
+        run = self.state.make_run(body, work=Work.SCRIPT)
         traits = StatementTraits("", reads=False, counts=True, inserts=True)
         texts = [statement.sql for statement in batch] if self.state.trace is not None else []
         steps = self.transactions.send(
@@ -378,7 +376,7 @@ class Executor:
         state.check_open()
         deadline = state.deadline(None)
         body = conversion.pack(state.check_sql(sql), None)
-        state.make_run(body, None)  # This raises if the statement is too large to send.
+        state.make_run(body)  # This raises if the statement is too large to send.
         frame = yield from retries.validate(state.cluster.state, sql, strict, deadline)
         status = cast(Any, frame.status)
         return ValidationResult(status, frame.kind, frame.detail, frame.position, frame.length)
@@ -388,7 +386,7 @@ class Executor:
         state = self.state
         state.check_open()
         level = "quorum" if state.consistency == "quorum" else "linearizable"
-        run = state.make_run(conversion.pack("SELECT 1", None), level)
+        run = state.make_run(conversion.pack("SELECT 1", None), Overrides(consistency=level))
         result = yield from retries.read(state.cluster.state, run, state.deadline(timeout))
         state.advance_bookmark(result.index)
         state.visit.end()
@@ -427,7 +425,9 @@ class Executor:
             if value is not None:
                 state.timeouts = timeouts.after_pragma(state.timeouts, name, value)
             # Only the server knows its default, and the maximum for this user.
-            run = state.make_run(conversion.pack(f"PRAGMA {name}", None), "linearizable")
+            run = state.make_run(
+                conversion.pack(f"PRAGMA {name}", None), Overrides(consistency="linearizable")
+            )
             result = yield from retries.read(state.cluster.state, run, deadline)
             state.record(traits, result)
             cursor._set_result(traits, result, state.last_rowid)

@@ -10,14 +10,16 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from raftsql_common.frames import Done, Page, Result, decode_result
+from raftsql_common.frames import Done, Page, Result
 from raftsql_driver.connection.cursor_base import AnyCursor
-from raftsql_driver.connection.executor import ExecuteArguments, Executor
+from raftsql_driver.connection.executor import Executor
 from raftsql_driver.failover import retries
-from raftsql_driver.failover.retries import StatementResult
+from raftsql_driver.failover.retries import StatementResult, decode_result
 from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.sql import conversion, statements
+from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.sql.statements import StatementTraits
+from raftsql_driver.state import Overrides
 from raftsql_driver.steps import Request, Steps
 from raftsql_driver.transactions.remote import RemoteTransaction
 
@@ -29,14 +31,19 @@ autocommit read.
 """
 
 
-def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Attempt | None:
+def prepare(
+    executor: Executor,
+    cursor: AnyCursor,
+    sql: str,
+    parameters: Parameters | None,
+    overrides: Overrides,
+) -> Attempt | None:
     """Build the first attempt to run a statement, or return None if the fast path doesn't apply.
 
     If the result is None, the caller must use `Executor.execute`.
     """
-    sql, parameters, consistency, timeout = arguments
     state, transactions = executor.state, executor.transactions
-    seconds = state.call_timeout if timeout is None else timeout
+    seconds = state.call_timeout if overrides.timeout is None else overrides.timeout
     if (
         state.closed
         or cursor._closed
@@ -69,7 +76,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
         cursor._reset_result()
     cursor._is_used = True
     body = conversion.pack(sql, conversion.parameters(sql, parameters))
-    run = state.make_run(body, consistency)
+    run = state.make_run(body, overrides)
     deadline = cluster.clock() + seconds
     if current is not None:
         return traits, current.make_request(run, deadline), current

@@ -23,10 +23,12 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final, TypeAlias
 
-from msgspec import Struct
+from msgspec import DecodeError, Raw, Struct
 
+from raftsql_common import frames
 from raftsql_common.frames import (
     MAX_KEEP_MS,
+    CommandResult,
     Consistency,
     Done,
     ErrorCode,
@@ -39,7 +41,6 @@ from raftsql_common.frames import (
     Validate,
     ValidationResult,
     WriteSessionOpened,
-    decode_result,
 )
 from raftsql_driver.errors import (
     TRANSIENT,
@@ -173,6 +174,8 @@ class Retries:
             if outcome.fatal:
                 raise self.final(Unavailable(outcome.reason))
         elif type(outcome) is ErrorResponse:
+            if outcome.error_code == ErrorCode.UNREADABLE_RESPONSE:
+                self.in_doubt |= not self.idempotent
             if outcome.error_code not in TRANSIENT and not must_move:
                 raise self.final(from_error_response(outcome))
             if outcome.error_code == ErrorCode.NOT_LEADER:
@@ -244,7 +247,7 @@ def next_attempt(
     now = state.clock()
     run.id, run.timeout_ms = next_id(), budget_ms(deadline - now)
     run.max_wait_ms = 0
-    if not run.sequence and run.consistency >= Consistency.SESSION:
+    if not run.sequence and run.options.consistency >= Consistency.SESSION:
         if state.rotation is None:
             return Request(state.routes.home, run, deadline)
         if visit is not None and (chosen := state.rotation.choose(visit, now)):
@@ -362,6 +365,19 @@ def write_error(retries: Retries, session: WriteSession, result: Any, index: int
             return None
     error = from_failed(result, index)
     return error if index and result.error_code not in _NOT_STORED else retries.final(error)
+
+
+def decode_result(payload: Raw) -> CommandResult:
+    """Decode the payload of a `Result`. If that is impossible, the outcome is unknown."""
+    try:
+        result: CommandResult = frames.decode_result(payload)
+    except DecodeError as error:
+        message = (
+            "the statement may or may not have been applied: the driver does not understand its"
+            f" result ({error}); upgrade the driver"
+        )
+        return Failed(ErrorCode.OUTCOME_UNKNOWN, 0, message)
+    return result
 
 
 def unpack_result(request: Request | Wait, outcome: Any) -> StatementResult:

@@ -21,7 +21,7 @@ from raftsql_driver.errors import Error, QueryCancelled
 from raftsql_driver.failover import retries
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.conversion import Parameters
-from raftsql_driver.state import ConnectionState
+from raftsql_driver.state import ConnectionState, Overrides
 from raftsql_driver.steps import Cause, LocalQuery, LocalRows, Request, Steps
 
 CATCH_UP_MS: Final = 500
@@ -60,15 +60,11 @@ class LocalReads:
         self._replica.check(self._cluster_id)
 
     def query(
-        self,
-        sql: str,
-        parameters: Parameters | None,
-        consistency: str | None,
-        timeout: float | None,
+        self, sql: str, parameters: Parameters | None, overrides: Overrides
     ) -> LocalQuery | None:
         """Return the query for a statement, or None if the statement must go to the cluster."""
         state = self._state
-        level = consistency or state.consistency
+        level = overrides.consistency or state.consistency
         if (
             (level != "session" and level != "stale")
             or state.closed
@@ -92,15 +88,15 @@ class LocalReads:
         max_staleness = state.max_staleness_ms() / 1000 if is_stale and state.max_staleness else 0
         statement_timeout_ms = 0 if state.timeouts is None else state.timeouts.statement_ms
         self._latest = query = LocalQuery(
-            self._replica,
-            self._cluster_id,
-            sql,
-            conversion.parameters(sql, parameters),
-            features.added,
-            min_index,
-            max_staleness,
-            state.deadline(timeout),
-            statement_timeout_ms,
+            replica=self._replica,
+            cluster=self._cluster_id,
+            sql=sql,
+            parameters=conversion.parameters(sql, parameters),
+            callbacks=features.added,
+            min_index=min_index,
+            max_staleness=max_staleness,
+            deadline=state.deadline(overrides.timeout),
+            statement_timeout_ms=statement_timeout_ms,
         )
         return query
 
@@ -146,7 +142,8 @@ class LocalReads:
         if status is None or now < replica.avoided_until:
             return False
         deadline = min(query.deadline, now + CATCH_UP_MS / 1000)
-        run = self._state.make_run(_PROBE, "stale" if query.max_staleness else "session")
+        level = "stale" if query.max_staleness else "session"
+        run = self._state.make_run(_PROBE, Overrides(consistency=level))
         run.id, run.timeout_ms = retries.next_id(), retries.budget_ms(deadline - now)
         run.token = query.min_index
         with suppress(Error):  # If the handshake fails, another node may accept it.

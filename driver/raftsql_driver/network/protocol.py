@@ -23,7 +23,7 @@ import re
 import secrets
 import socket
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import cache
@@ -53,6 +53,7 @@ from raftsql_common.frames import (
     Pong,
     Proof,
     Release,
+    Unreadable,
     Validate,
     Welcome,
     batch_length,
@@ -212,6 +213,8 @@ class Handshake:
 
     def _handle(self, frame: Any) -> None:
         node, login = self.node, self._credentials.login
+        if type(frame) is Unreadable:
+            raise InterfaceError(frame.explain(sender=node, receiver="the driver"))
         if type(frame) is Challenge:
             if login is None or self._challenge is not None:
                 raise InterfaceError(f"{node} sent an unexpected password challenge")
@@ -233,7 +236,7 @@ class Handshake:
         message = self._problem(fatal.message)
         if fatal.reason == CloseReason.AUTHENTICATION:
             return AuthenticationFailed(message)
-        if fatal.reason == CloseReason.PROTOCOL:
+        if fatal.reason in (CloseReason.PROTOCOL, CloseReason.UNREADABLE):
             return InterfaceError(message)
         return Unavailable(message)
 
@@ -346,6 +349,8 @@ class BaseStream:
         self.welcome, *self.early_frames = frames
         self.closed = ""
         """The reason why the stream was closed, or an empty string while it is open."""
+        self._is_incompatible = False
+        """Whether the stream was closed because one side didn't understand a frame."""
         self.on_leader: Callable[[Leader], None] = lambda leader: None
         self.on_close: Callable[[BaseStream], None] = lambda stream: None
         self.on_suspected: Callable[[Any], None] = lambda stream: None
@@ -396,7 +401,7 @@ class BaseStream:
                 return
             self.dispatch(frames)
 
-    def dispatch(self, frames: list[Any]) -> None:
+    def dispatch(self, frames: Sequence[Any]) -> None:
         """Deliver each response to its ticket, and handle the node's notices."""
         for frame in frames:
             if isinstance(frame, Leader):
@@ -410,9 +415,11 @@ class BaseStream:
                 self.submit(Pong(frame.request), None)
                 continue
             if isinstance(frame, _LAST_FRAMES):
-                reason = frame.message if isinstance(frame, Fatal) else "unexpected handshake frame"
-                self.end(f"{self.node}: {reason}")
+                self._end_with(frame)
                 return
+            if type(frame) is Unreadable:
+                self._fail_request(frame)
+                continue
             outcome = frame
             if type(frame) is ErrorResponse and frame.error_code == ErrorCode.OUTCOME_UNKNOWN:
                 outcome = self._lost(frame.id, f"{self.node}: {frame.message}", sent=True)
@@ -427,11 +434,35 @@ class BaseStream:
             except self.cancelled_errors:
                 self.discard(frame)
 
+    def _end_with(self, frame: Fatal | Welcome | Challenge) -> None:
+        if isinstance(frame, Fatal):
+            self._is_incompatible = frame.reason == CloseReason.UNREADABLE
+            self.end(f"{self.node}: {frame.message}")
+        else:
+            self.end(f"{self.node}: unexpected handshake frame")
+
+    def _fail_request(self, frame: Unreadable) -> None:
+        """Fail the request that a frame belongs to, or all requests if it belongs to none."""
+        message = frame.explain(sender=self.node, receiver="the driver")
+        if frame.id is None:
+            self._is_incompatible = True
+            self.end(message)
+            return
+        if frame.cursor:
+            self.submit(Release(frame.cursor), None)
+        self.dispatch([ErrorResponse(frame.id, ErrorCode.UNREADABLE_RESPONSE, message)])
+
     def _lost(self, number: int, reason: str, *, sent: bool) -> Lost:
         # A node without a leader executes nothing. Its term may date from before its restart, or
         # from a split vote, and would make one failover look like the loss of two leaders.
         term = self.term if self.leader else 0
-        return Lost(reason, sent, term=term, was_executing=number in self._executing)
+        return Lost(
+            reason,
+            sent,
+            fatal=self._is_incompatible,
+            term=term,
+            was_executing=number in self._executing,
+        )
 
     def discard(self, response: Any) -> None:
         """Drop a response that arrived too late, and release its cursor on the node."""

@@ -22,7 +22,12 @@ from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.statements import Control, StatementTraits
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
-from raftsql_driver.transactions.remote import BEGINS, SERIALIZABLE, RemoteTransaction
+from raftsql_driver.transactions.remote import (
+    BEGINS,
+    SERIALIZABLE,
+    RemoteTransaction,
+    read_latest_state,
+)
 
 
 class _FalsyInt(int):
@@ -217,7 +222,7 @@ class TransactionControl:
         current = self.current
         begin = Begin.NO
         if current is None and not (alone or self.autocommit):
-            begin = self.begins_before(traits, run.consistency)
+            begin = self.begins_before(traits, run.options.consistency)
         if self._state.trace is not None:
             if begin is not Begin.NO:
                 mode = self.isolation_level if self.isolation_level in BEGINS else ""
@@ -267,7 +272,7 @@ class TransactionControl:
         The transaction keeps the lock until it ends.
         """
         if current.open and not current.holds_lock:
-            run = self._state.make_run(conversion.pack("BEGIN IMMEDIATE", None), None)
+            run = self._state.make_run(conversion.pack("BEGIN IMMEDIATE", None))
             run.begin = Begin.LOCK
             yield from current.execute(run, deadline, reads=False)
         current.begin = Begin.IMMEDIATE
@@ -276,7 +281,7 @@ class TransactionControl:
         self, current: RemoteTransaction, sql: str, deadline: float, *, reads: bool = False
     ) -> Steps[StatementResult]:
         """Send a transaction control statement to the node."""
-        run = self._state.make_run(conversion.pack(sql, None), None)
+        run = self._state.make_run(conversion.pack(sql, None))
         return current.execute(run, deadline, reads=reads)
 
     def commit(self, deadline: float) -> Steps[None]:
@@ -391,7 +396,7 @@ class TransactionControl:
         )
         try:
             if cannot_fail and current.can_send_ahead:
-                run = self._state.make_run(conversion.pack(sql, None), None)
+                run = self._state.make_run(conversion.pack(sql, None))
                 yield from current.send_ahead(run, deadline)
             else:
                 yield from self.execute_control(current, sql, deadline)
@@ -435,8 +440,7 @@ class TransactionControl:
         undelivered, self.queue = self.queue or [], []
         runs, reads = [run for run, _, _ in undelivered], _only_reads(undelivered)
         for run in runs:
-            if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
-                run.consistency = Consistency.LINEARIZABLE
+            read_latest_state(run)
         current, begins = self.current, self.current is None
         if current is None:
             begin = self.begin_for_write

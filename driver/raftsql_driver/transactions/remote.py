@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final
 
+from msgspec import structs
+
 from raftsql_common.frames import (
     Begin,
     Commit,
@@ -32,7 +34,6 @@ from raftsql_common.frames import (
     Result,
     Rollback,
     Run,
-    decode_result,
 )
 from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.errors import (
@@ -51,6 +52,7 @@ from raftsql_driver.failover.retries import (
     StatementResult,
     budget_ms,
     check_not_fenced,
+    decode_result,
     ensure_session,
     next_id,
     unpack_result,
@@ -360,8 +362,7 @@ class RemoteTransaction:
         # Only SQL on the writer connection can crash a leader. Other reads run in worker processes.
         is_harmless = reads and (self.begin is not Begin.IMMEDIATE or run.body == _BEGIN_IMMEDIATE)
         run.begin = self.begin
-        if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
-            run.consistency = Consistency.LINEARIZABLE
+        read_latest_state(run)
         try:
             while True:
                 self.node, self.serial = state.routes.write_node(state.clock()), 0
@@ -443,9 +444,14 @@ class RemoteTransaction:
         while True:
             timeout_ms = budget_ms(retries.deadline - state.clock())
             frame = Commit(
-                next_id(), self.number, number, sequence, session.acknowledged, timeout_ms,
+                id=next_id(),
+                transaction=self.number,
+                session=number,
+                sequence=sequence,
+                acknowledged=session.acknowledged,
+                timeout_ms=timeout_ms,
                 statements=required,
-            )  # fmt: skip
+            )
             request = Request(node, frame, retries.deadline, serial)
             try:
                 if pipeline is None or pipeline.responses:
@@ -504,6 +510,12 @@ class RemoteTransaction:
     def abort(self) -> Send:
         """Return the step that rolls the transaction back without waiting."""
         return Send(self.node, Rollback(next_id(), self.number), self.serial)
+
+
+def read_latest_state(run: Run) -> None:
+    """Raise a statement's consistency level to the lowest one that a transaction allows."""
+    if run.options.consistency >= Consistency.SESSION:
+        run.options = structs.replace(run.options, consistency=Consistency.LINEARIZABLE)
 
 
 def _note_position(error: Error, number: int) -> None:

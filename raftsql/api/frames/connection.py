@@ -28,7 +28,7 @@ from grpc import StatusCode
 
 from raftsql.auth.authenticator import NODE, AuthError, Caller, CallRejected, as_token
 from raftsql.limits.quota import REQUEST_BYTES, QuotaExceeded
-from raftsql.session.client_stream import ClientStream, inline_count
+from raftsql.session.client_stream import ClientStream, Received, inline_count
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.metrics import named_client
 from raftsql.util.jobs import spawn
@@ -68,6 +68,10 @@ _CLOSE_REASONS: Final = {
     StatusCode.PERMISSION_DENIED: CloseReason.AUTHENTICATION,
 }
 """The close reason for each gRPC status. All other statuses map to UNAVAILABLE."""
+
+
+class _UnreadableError(Exception):
+    """The connection must be closed because of a frame that this node doesn't understand."""
 
 
 class _State(Enum):
@@ -112,10 +116,10 @@ class ClientConnection(asyncio.Protocol):
         self._handshake_input = asyncio.Event()
         self._stream: ClientStream | None = None
         """The client's stream, or None unless the state is OPEN."""
-        self._frames: list[frames.ClientFrame] = []
+        self._frames: list[Received] = []
         """The decoded frames of the current message that have not been handled yet."""
         self._encoded: deque[msgspec.Raw] = deque()
-        """The frames of a large message that have not been decoded yet. These frames are handled
+        """The frames of a split message that have not been decoded yet. These frames are handled
         after those in `_frames`."""
         self._charged_bytes = 0
         """The size of the input that is charged to the stream's quota."""
@@ -237,12 +241,11 @@ class ClientConnection(asyncio.Protocol):
         self._schedule()
         return stream
 
-    async def _handshake_message(self) -> list[frames.ClientFrame]:
+    async def _handshake_message(self) -> list[Received]:
         while (message := self._reader.next_message()) is None:
             self._handshake_input.clear()
             await self._handshake_input.wait()
-        batch: list[frames.ClientFrame] = _decode(frames.decode_client_frames, message)
-        return batch
+        return list(map(self._decode_frame, _decode(frames.split_client_frames, message)))
 
     async def _identify(self, hello: frames.Hello) -> tuple[Caller | None, bytes]:
         """Return the caller, and this node's signature if the caller proved a password. Raises
@@ -302,11 +305,12 @@ class ClientConnection(asyncio.Protocol):
             if len(message) > frames.MAX_BATCH_BYTES:  # Splitting it would take too long.
                 self._charge_input(self._reader.buffered)  # The stream charges the only frame.
                 self._frames = _decode(frames.decode_large_message, message)
-            elif len(message) > DECODE_BYTES:
+                self._check_answerable(self._frames[0])
+            elif (decoded := _decode(_decode_at_once, message)) is not None:
+                self._frames = decoded
+            else:
                 self._encoded = deque(_decode(frames.split_client_frames, message))
                 return True
-            else:
-                self._frames = _decode(frames.decode_client_frames, message)
         count = inline_count(self._frames)
         batch, self._frames = self._frames[: count or 1], self._frames[count or 1 :]
         if count < len(batch) or not service.admission.is_ready:
@@ -321,7 +325,24 @@ class ClientConnection(asyncio.Protocol):
         while self._encoded and size < DECODE_BYTES:
             encoded = self._encoded.popleft()
             size += len(encoded)
-            self._frames.append(_decode(frames.decode_client_frame, encoded))
+            self._frames.append(frame := self._decode_frame(encoded))
+            if type(frame) is frames.Unreadable:
+                break  # Such a frame is slow to decode, however small it is.
+
+    def _decode_frame(self, encoded: msgspec.Raw) -> Received:
+        frame: Received = _decode(frames.decode_client_frame, encoded)
+        self._check_answerable(frame)
+        return frame
+
+    def _check_answerable(self, frame: Received) -> None:
+        """Raise _UnreadableError for an unreadable frame whose error no response can carry.
+
+        The connection of a forwarding node stays open, because all users share it.
+        """
+        if type(frame) is frames.Unreadable:
+            stream = self._stream
+            if stream is None or (frame.id is None and stream.forwarding_node is None):
+                raise _UnreadableError(frame.explain(sender="the client", receiver="the node"))
 
     def _become_idle(self) -> bool:
         self._is_idle = True
@@ -381,6 +402,8 @@ class ClientConnection(asyncio.Protocol):
     def _fail(self, error: Exception) -> None:
         if isinstance(error, FramingError):
             self._close(CloseReason.PROTOCOL, str(error))
+        elif isinstance(error, _UnreadableError):
+            self._close(CloseReason.UNREADABLE, str(error))
         elif isinstance(error, CallRejected):
             self._close(_CLOSE_REASONS.get(error.status, CloseReason.UNAVAILABLE), str(error))
         else:
@@ -421,6 +444,14 @@ class ClientConnection(asyncio.Protocol):
         if stream is not None:
             stream.responses.pause()
             self._service.release(stream)
+
+
+def _decode_at_once(message: bytearray) -> list[frames.ClientFrame] | None:
+    """Return a message's frames, or None if they must be decoded one by one."""
+    try:
+        return frames.decode_client_frames(message) if len(message) <= DECODE_BYTES else None
+    except msgspec.ValidationError:
+        return None
 
 
 def _decode(decode: Callable[[Any], Any], data: bytearray | msgspec.Raw) -> Any:

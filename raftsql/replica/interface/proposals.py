@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
-from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings
+from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, StatementOptions
 
 RETRY_MS: Final = 20
 
@@ -78,7 +78,7 @@ class Proposals:
     ) -> tuple[int, bytes]:
         """Wait until a command is applied, and return its log index and encoded result."""
         reply = FutureReply()
-        write = Write(kind, body, reply, settings, deadline_ms=self._deadline_ms(seconds))
+        write = Write(kind, body, reply, settings=settings, deadline_ms=self._deadline_ms(seconds))
         return await self._submit(write, reply, preemption)
 
     async def commit(
@@ -90,9 +90,12 @@ class Proposals:
         """
         reply = FutureReply()
         write = Write(
-            kind, body, CommandReply(rejected=reply.rejected),
-            deadline_ms=self._deadline_ms(seconds), observer=_CommitObserver(reply),
-        )  # fmt: skip
+            kind,
+            body,
+            CommandReply(rejected=reply.rejected),
+            deadline_ms=self._deadline_ms(seconds),
+            observer=_CommitObserver(reply),
+        )
         index, _ = await self._submit(write, reply, preemption)
         return index
 
@@ -120,7 +123,8 @@ class Proposals:
         deadline_ms = self._now_ms() + int(seconds * 1000)
         while True:
             reply = FutureReply()
-            read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
+            options = StatementOptions(consistency=Consistency.QUORUM)
+            read = Read(sql, list(parameters), reply, options=options, deadline_ms=deadline_ms)
             try:
                 return await self._read(read, reply)
             except RequestError as error:
@@ -133,7 +137,8 @@ class Proposals:
         """Return the encoded rows of a query on this node's current data."""
         reply, counters = FutureReply(), ConnectionCounters(user=user)
         deadline_ms = self._deadline_ms(seconds)
-        read = Read(sql, None, reply, Consistency.STALE, counters, deadline_ms=deadline_ms)
+        options = StatementOptions(consistency=Consistency.STALE)
+        read = Read(sql, None, reply, options=options, counters=counters, deadline_ms=deadline_ms)
         return await self._read(read, reply)
 
     async def _read(self, read: Read, reply: FutureReply) -> bytes:

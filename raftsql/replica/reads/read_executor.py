@@ -188,7 +188,7 @@ class ReadExecutor:
         """
         # The Raft core may not know yet that the database was just replaced.
         index = max(self._node.applying_index, self._stores.machine.applied.index)
-        needs_age = len(completed) > 1 or completed[0][0].consistency is Consistency.STALE
+        needs_age = len(completed) > 1 or completed[0][0].options.consistency is Consistency.STALE
         age_ms = self._age_ms() if needs_age else None
         for read, result in completed:
             if isinstance(result, Failed):

@@ -55,7 +55,7 @@ from raftsql.raft.messages import ORIGIN
 from raftsql.replica.reads.memory_budget import MemoryBudget, Usage
 from raftsql.replica.requests import CommandReply, Read, is_abandoned, out_of_time
 from raftsql.sql.access import Access, share_left
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql.sql.commands import ErrorCode, Failed, Settings, StatementOptions, Timeouts
 from raftsql.sql.timeouts import statement_timeout_message
 
 log = logging.getLogger("raftsql.replica")
@@ -399,7 +399,7 @@ class WorkerPool:
                 permissions,
                 max_rows,
                 view.is_transaction,
-                read.case_sensitive_like,
+                bool(read.options.settings & Settings.CASE_SENSITIVE_LIKE.value),
                 cache_size,
             )
         read.started_ms = job.started_ms = self._now_ms()
@@ -509,7 +509,7 @@ class WorkerPool:
             page: Page | Failed = outcome
         else:
             if outcome.cursor is not None:
-                timeout_ms = read.statement_timeout_ms
+                timeout_ms = read.options.timeouts.statement_ms
                 cursor = job.cursor or WorkerCursor(self, view, outcome.cursor, timeout_ms)
                 view.cursors.add(cursor)
                 view.page_timeout_ms = max(view.page_timeout_ms, timeout_ms)
@@ -749,7 +749,8 @@ class WorkerPool:
         total_bytes = sum(view.stored_bytes for view in self._held)
         if self._has_share(own_bytes, total_bytes, self._max_stored_total):
             reply = CommandReply(rejected=partial(self._store_failed, smallest))
-            read = Read("", None, reply, statement_timeout_ms=smallest.page_timeout_ms)
+            timeouts = Timeouts(statement_ms=smallest.page_timeout_ms)
+            read = Read("", None, reply, options=StatementOptions(timeouts=timeouts))
             self._enqueue(_StoreJob(read, smallest))
 
     def _page_stored(self, view: ReadView, stored: Stored) -> None:
@@ -824,7 +825,9 @@ def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:
         return ErrorCode.CANCELLED, "the query was cancelled while it was running"
     if is_abandoned(job.read, now_ms):
         return ErrorCode.TIMEOUT, "the client's timeout expired before the query finished"
-    timeout_ms = (job.cursor or job.read).statement_timeout_ms
+    timeout_ms = job.read.options.timeouts.statement_ms
+    if job.cursor is not None:
+        timeout_ms = job.cursor.statement_timeout_ms
     if 0 < timeout_ms < now_ms - job.started_ms:
         return ErrorCode.TIMEOUT, statement_timeout_message(timeout_ms)
     return None

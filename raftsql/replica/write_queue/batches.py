@@ -216,7 +216,7 @@ class WriteBatcher:
             uncommitted.withdraw(next(iter(batch.commands.values())))
             batch.commands.clear()
             batch.abandoned.clear()
-            if (spent_ms := io.now_ms() - last.started_ms) > last.limits.timeout_ms:
+            if (spent_ms := io.now_ms() - last.started_ms) > last.options.timeouts.statement_ms:
                 last.spent_ms = spent_ms
 
     def _fill(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
@@ -282,10 +282,15 @@ class WriteBatcher:
 
     def _command(self, write: Write) -> bytes:
         return encode_command(
-            write.kind, write.body, clock_ms=self._proposer.next_clock(), seed=self._io.seed(),
-            settings=write.settings, session=write.session, sequence=write.sequence,
+            write.kind,
+            write.body,
+            clock_ms=self._proposer.next_clock(),
+            seed=self._io.seed(),
+            settings=write.settings,
+            session=write.session,
+            sequence=write.sequence,
             acknowledged=write.acknowledged,
-        )  # fmt: skip
+        )
 
     def _propose(self, commands: dict[Write, Executed], others: list[Write]) -> None:
         writes, executed = [*commands, *others], [*commands.values()]

@@ -52,13 +52,11 @@ from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
 from raftsql.replica.requests import (
-    NO_LIMITS,
     Read,
     Reply,
     RequestObserver,
     RequestStage,
     StatementCheck,
-    StatementLimits,
     TransactionReadView,
     Write,
     is_abandoned,
@@ -71,6 +69,7 @@ from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.replica.write_queue.spool_cursor import SpoolCursor
 from raftsql.sql.commands import (
+    DEFAULT_OPTIONS,
     ZERO_COUNTERS,
     Counters,
     Done,
@@ -79,6 +78,7 @@ from raftsql.sql.commands import (
     Failed,
     Settings,
     Statement,
+    StatementOptions,
     encode,
 )
 from raftsql.sql.cost import AnyObstacle, Obstacle
@@ -161,7 +161,10 @@ class TransactionRequest(Struct, eq=False):
     """The statements to execute. An empty list acquires the write lock and keeps it."""
     reply: Reply
     deadline_ms: int = 0
-    limits: StatementLimits = NO_LIMITS
+    options: StatementOptions = DEFAULT_OPTIONS
+    """The client's options, with the timeouts that are in effect. A timeout of 0 is no limit."""
+    may_use_disk_reserve: bool = False
+    """Whether the request may run while disk space is low, because it only frees space or reads."""
     settings: Settings | None = None
     """The settings for these statements, or None to use the transaction's initial settings."""
     cancelled: bool = False
@@ -329,7 +332,8 @@ class ClientTransaction:
         else:
             write.settings, self._commit = self.settings, write
             self._required_successes = required_successes
-            write.limits = StatementLimits(self.timeouts.statement_ms, may_use_disk_reserve=True)
+            write.options = StatementOptions(timeouts=self.timeouts)
+            write.may_use_disk_reserve = True
             self._advance()
 
     def rollback(self) -> None:

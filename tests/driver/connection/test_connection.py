@@ -401,7 +401,7 @@ def test_settings_are_sent_with_each_statement(server: FakeServer) -> None:
     connection.execute("PRAGMA foreign_keys = OFF")
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("CREATE TABLE t(a)")
-    assert server.frames[-1].settings == f.Settings.RECURSIVE_TRIGGERS
+    assert server.frames[-1].options.settings == f.Settings.RECURSIVE_TRIGGERS
     connection.execute("BEGIN")
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA defer_foreign_keys = ON")
@@ -418,8 +418,8 @@ def test_consistency_can_be_set_per_connection_cursor_and_statement(server: Fake
     connection.cursor(consistency="quorum").execute("SELECT 1")
     connection.cursor(consistency="quorum").execute("SELECT 1", consistency="stale")
     runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    assert [run.consistency for run in runs] == [2, 1, 3]
-    assert runs[-1].max_staleness_ms == 1500
+    assert [run.options.consistency for run in runs] == [2, 1, 3]
+    assert runs[-1].options.max_staleness_ms == 1500
     with pytest.raises(errors.ProgrammingError, match="linearizable"):
         connection.execute("SELECT 1", consistency="eventual")
     connection.close()
@@ -434,7 +434,7 @@ def test_transaction_reads_latest_data_at_any_consistency(
         connection.execute("SELECT 1", consistency=level)
         connection.close()
     runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    assert [run.consistency for run in runs] == [0, 1, 0, 0]
+    assert [run.options.consistency for run in runs] == [0, 1, 0, 0]
 
 
 @pytest.mark.parametrize(("level", "sent"), [("quorum", "QUORUM"), ("stale", "LINEARIZABLE")])
@@ -446,7 +446,7 @@ def test_pipeline_keeps_quorum_and_upgrades_weak_levels(
             connection.execute("SELECT 1")
             connection.execute("SELECT 2")
         runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    assert {run.consistency for run in runs} == {f.Consistency[sent]}
+    assert {run.options.consistency for run in runs} == {f.Consistency[sent]}
 
 
 def test_weak_reads_do_not_begin_transaction(server: FakeServer, table: Connection) -> None:

@@ -171,7 +171,9 @@ async def test_reads_return_to_restarted_node(serve: Request, three: FakeServer)
 @pytest.mark.slow
 async def test_frozen_node_delays_at_most_one_read(serve: Request, three: FakeServer) -> None:
     def ignored(level: Consistency) -> int:
-        return sum(type(frame) is Run and frame.consistency == level for frame in three.ignored)
+        return sum(
+            type(frame) is Run and frame.options.consistency == level for frame in three.ignored
+        )
 
     three.faults.unresponsive.add(2)
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):

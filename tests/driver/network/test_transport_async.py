@@ -67,7 +67,7 @@ async def test_rows_of_canceled_request_are_released(server: FakeServer) -> None
 
 async def test_batch_is_split_at_message_size_limit(server: FakeServer) -> None:
     stream = await opened(server)
-    half = f.MESSAGE_BYTES // 2 - 100
+    half = f.MESSAGE_BYTES // 2 - 1000
 
     def lengths(requests: list[f.Run]) -> list[int]:
         stream._waiting += requests

@@ -170,7 +170,7 @@ def test_query_only_rejects_writes_until_turned_off(connect: Connect) -> None:
 
 def test_extends_only_the_timeout_that_blocks_no_one(server: FakeServer, program: Any) -> None:
     program.execute("SELECT 1")
-    assert server.frames[-1].timeouts == Timeouts(uncontended_ms=3_600_000)
+    assert server.frames[-1].options.timeouts == Timeouts(uncontended_ms=3_600_000)
 
 
 @pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
@@ -179,10 +179,10 @@ def test_only_exclusive_transaction_keeps_its_lock_while_others_wait(
 ) -> None:
     hour = 3_600_000
     program.execute("BEGIN EXCLUSIVE")
-    assert server.frames[-1].timeouts == Timeouts(0, hour, hour, hour)
+    assert server.frames[-1].options.timeouts == Timeouts(0, hour, hour, hour)
     program.execute(end)
     program.execute("BEGIN IMMEDIATE")
-    assert server.frames[-1].timeouts == Timeouts(uncontended_ms=hour)
+    assert server.frames[-1].options.timeouts == Timeouts(uncontended_ms=hour)
 
 
 def test_data_version_is_rejected(program: Any) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from raftsql.replica.requests import StatementLimits
 from raftsql.sql.commands import ErrorCode
+from raftsql_common.frames import StatementOptions, Timeouts
 from tests.support.replica_harness import ReplicaHarness
 from tests.support.write_paths import BOTH_PATHS, only_path
 
 pytestmark = BOTH_PATHS
 
-LIMITS = StatementLimits(timeout_ms=1_000)
+LIMITS = StatementOptions(timeouts=Timeouts(statement_ms=1_000))
 
 TIMED = (
     "WITH n(i) AS (SELECT abs(1) UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
@@ -44,7 +44,7 @@ def test_writes_apply_once_and_in_order(single_node: ReplicaHarness) -> None:
 def test_undone_write_times_out_if_it_has_become_slow(single_node: ReplicaHarness) -> None:
     node = single_node
     set_durations(node, 0, 2_000)
-    first, second = node.write(TIMED, limits=LIMITS), node.write(CONFLICT)
+    first, second = node.write(TIMED, options=LIMITS), node.write(CONFLICT)
     node.settle()
     assert first.failed.error_code is ErrorCode.STATEMENT_TIMEOUT
     assert second.done.changes == 1, "the conflicting row was never committed"
@@ -54,7 +54,7 @@ def test_undone_write_times_out_if_it_has_become_slow(single_node: ReplicaHarnes
 def test_failed_write_does_not_get_a_second_timeout(single_node: ReplicaHarness) -> None:
     node = single_node
     set_durations(node, 2_000, 0)
-    first, second = node.write("INSERT INTO t VALUES (2, 0)"), node.write(TIMED, limits=LIMITS)
+    first, second = node.write("INSERT INTO t VALUES (2, 0)"), node.write(TIMED, options=LIMITS)
     node.settle()
     assert first.done.changes == 1
     assert second.failed.error_code is ErrorCode.STATEMENT_TIMEOUT
@@ -64,6 +64,6 @@ def test_slow_failure_keeps_its_error(single_node: ReplicaHarness) -> None:
     node = single_node
     set_durations(node, 600, 600)
     node.write(CONFLICT)
-    second = node.write(TIMED.replace("INSERT", "INSERT OR ROLLBACK"), limits=LIMITS)
+    second = node.write(TIMED.replace("INSERT", "INSERT OR ROLLBACK"), options=LIMITS)
     node.settle()
     assert "UNIQUE" in second.failed.message

@@ -42,7 +42,7 @@ from raftsql.sql.commands import (
     decode_statement,
     encode,
 )
-from raftsql_common.frames import decode_rows
+from raftsql_common.frames import StatementOptions, decode_rows
 from tests.simulator.replicas import random_sql
 from tests.simulator.replicas.builds import INSERT_COMPUTED, UPDATE_COMPUTED
 from tests.simulator.replicas.process import Process
@@ -350,9 +350,8 @@ class Client:
                     sql,
                     [key],
                     request,
-                    level,
+                    options=StatementOptions(consistency=level, max_staleness_ms=max_staleness_ms),
                     token=self.token,
-                    max_staleness_ms=max_staleness_ms,
                     deadline_ms=_now(request) + DEADLINE_MS,
                 )
             )
@@ -397,7 +396,7 @@ class Client:
                     "SELECT sum(money), count(*) FROM accounts",
                     None,
                     request,
-                    level,
+                    options=StatementOptions(consistency=level),
                     deadline_ms=_now(request) + DEADLINE_MS,
                 )
             )
