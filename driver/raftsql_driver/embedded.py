@@ -81,7 +81,9 @@ async def execute(
 ) -> AsyncCursor:
     """Execute a prepared request with the usual retries, without beginning a transaction."""
     sql, traits, body, work = statement
-    cursor, executor, state = connection.cursor(), connection._executor, connection._state
+    cursor = connection.cursor()
+    executor = connection._executor
+    state = connection._state
 
     def steps() -> Steps[None]:
         state.check_open()

@@ -583,7 +583,8 @@ class PendingReads:
         )
 
     def _wait(self, reads: list[Read]) -> None:
-        applied, now = self._node.log.applied, []
+        applied = self._node.log.applied
+        now = []
         for read in reads:
             if read.index <= applied:
                 now.append(read)
@@ -616,7 +617,8 @@ class PendingReads:
     def _drop_unreachable(self, now_ms: int) -> None:
         """Reject the reads that have waited too long for an index that may never exist."""
         waiting, self.waiting = self.waiting, []
-        last_index, cutoff_ms = self._node.log.last.index, now_ms - MAX_BOOKMARK_WAIT_MS
+        last_index = self._node.log.last.index
+        cutoff_ms = now_ms - MAX_BOOKMARK_WAIT_MS
         for read in waiting:
             if read.index > last_index and 0 < read.waiting_since_ms < cutoff_ms:
                 message = f"this node has not received the bookmark's log entry {read.index}"

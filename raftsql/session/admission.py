@@ -115,14 +115,17 @@ class Admission:
         body = run.body
         if run.work == Work.EXECUTE:
             statement = check_statement(run.body)
-            info, work = self.cache.get(statement.sql), Work.EXECUTE
+            info = self.cache.get(statement.sql)
+            work = Work.EXECUTE
             if info.trimmed:
                 statement = Statement(info.trimmed, statement.parameters)
                 body = encode(statement)
-            statements, values = [statement], len(statement.parameters or ())
+            statements = [statement]
+            values = len(statement.parameters or ())
         elif run.work == Work.MANY:
             many = check_many(run.body)
-            info, work = self.cache.get(many.sql), Work.MANY
+            info = self.cache.get(many.sql)
+            work = Work.MANY
             is_dml = info.kind is StatementKind.WRITE and info.word != "PRAGMA"
             if not is_dml and info.kind is not StatementKind.REJECTED:
                 return sql_error(
@@ -148,7 +151,8 @@ class Admission:
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script into statements. Drop BEGIN and COMMIT, because a script is atomic."""
         statements: list[Statement] = []
-        kind, frees_space = StatementKind.WRITE, True
+        kind = StatementKind.WRITE
+        frees_space = True
         check_length(sum(len(source.sql) for source in script), MAX_SCRIPT_CHARACTERS, "script")
         for source in script:
             for number, part in enumerate(split(source.sql)):
@@ -178,7 +182,8 @@ class Admission:
                         "several scripts"
                     )
                 frees_space = frees_space and info.word in _FREEING_WORDS
-        body, empty = encode(statements), self.cache.get("")
+        body = encode(statements)
+        empty = self.cache.get("")
         values = sum(1 + len(statement.parameters or ()) for statement in statements)
         return AdmittedRequest(kind, Work.SCRIPT, body, statements, empty, values, frees_space)
 

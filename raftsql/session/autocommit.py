@@ -110,7 +110,8 @@ class Autocommit:
         key = run.session, run.user, run.max_term, run.options
         if (terms := self.terms.get(key)) is None:
             terms = self.terms[key] = self._terms_of(run)
-        kind, reply = _command_kind(admitted), Responder(requests, run.id)
+        kind = _command_kind(admitted)
+        reply = Responder(requests, run.id)
         if not terms.owns_session:
             reply.result(UNKNOWN, 0)
             return
@@ -152,7 +153,8 @@ class Autocommit:
         self._database.write(write)
 
     def _terms_of(self, run: frames.Run) -> _Terms:
-        identity, database = self._identity, self._database
+        identity = self._identity
+        database = self._database
         if not identity.may_use_session(run):
             return _Terms(owns_session=False)
         denial = "" if identity.is_anonymous else identity.write_denial(run)

@@ -166,14 +166,17 @@ class ClientStream:
         run of short frames yields to the event loop periodically.
         """
         self.identity.check()
-        start, length, is_ready = 0, 0, self._context.admission.is_ready
+        start = 0
+        length = 0
+        is_ready = self._context.admission.is_ready
         for position, frame in enumerate(batch):
             if is_ready and not is_long(frame):
                 length += _FRAME_BYTES + _length_of(frame)
                 if length > LONG_BYTES:
                     began = perf_counter()
                     self.receive(batch[start : position + 1])
-                    start, length = position + 1, 0
+                    start = position + 1
+                    length = 0
                     self._database.flush()
                     await self.quota.pause(began)
                 continue
@@ -192,7 +195,8 @@ class ClientStream:
         try:
             if isinstance(frame, frames.Run) and not self._may_parse(frame):
                 return
-            quota, size = self._quota_of(frame), REQUEST_BYTES + _length_of(frame)
+            quota = self._quota_of(frame)
+            size = REQUEST_BYTES + _length_of(frame)
             has_begun = isinstance(frame, frames.Run) and frame.transaction in self.transactions
             self.requests.admit(quota, size, has_begun=has_begun)
             quota.charge(size)
@@ -352,7 +356,8 @@ class ClientStream:
 
     def _fetch(self, fetch: frames.Fetch) -> None:
         self.transactions.touch(fetch.transaction)
-        requests, cursor = self.requests, self.cursors.pop(fetch.cursor)
+        requests = self.requests
+        cursor = self.cursors.pop(fetch.cursor)
         if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
             requests.track(fetch.id, None, Kind.FORWARDED)
             cursor.upstream.forward(msgspec.structs.replace(fetch, cursor=cursor.cursor), self)

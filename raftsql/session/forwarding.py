@@ -103,7 +103,8 @@ class Forwarder:
             return False
         if self._upstream is None or self._upstream.address != address:
             self.close()
-            cluster, node = self._group.cluster_id, self._group.node_id
+            cluster = self._group.cluster_id
+            node = self._group.node_id
             self._upstream = Upstream(address, self._lost, self._dialer, cluster, node)
         self._upstream.forward(frame, client)
         return True

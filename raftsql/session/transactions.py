@@ -121,7 +121,8 @@ class StreamTransactions:
 
     def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         """Handle a statement, which may begin or end its transaction."""
-        number, control = run.transaction, admitted.info.control
+        number = run.transaction
+        control = admitted.info.control
         if number in self.forwarded:
             if control in _ENDS:
                 self._end(run, control)
@@ -174,7 +175,8 @@ class StreamTransactions:
         if 0 < run.max_term < self._database.group.term:
             Responder(self._requests, run.id).result(NOT_APPLIED, 0)
             return None
-        mode, settings = _MODES[run.begin], settings_of(run)
+        mode = _MODES[run.begin]
+        settings = settings_of(run)
         if not self._identity.is_anonymous:
             if self._identity.write_denial(run):
                 mode = Mode.DEFERRED  # A read-only user never gets the write lock.
@@ -205,8 +207,11 @@ class StreamTransactions:
     def _execute(
         self, transaction: ClientTransaction, run: frames.Run, admitted: AdmittedRequest
     ) -> None:
-        identity, requests, control = self._identity, self._requests, admitted.info.control
-        reads, is_control = admitted.kind is StatementKind.READ, control is not Control.NONE
+        identity = self._identity
+        requests = self._requests
+        control = admitted.info.control
+        reads = admitted.kind is StatementKind.READ
+        is_control = control is not Control.NONE
         may_use_reserve = reads or is_control or admitted.frees_space
         if not may_use_reserve and (disk_full := self._database.disk_rejection()):
             requests.respond(run.id, disk_full)
@@ -251,7 +256,8 @@ class StreamTransactions:
         self.commit(commit)
 
     def commit(self, commit: frames.Commit) -> None:
-        number, requests = commit.transaction, self._requests
+        number = commit.transaction
+        requests = self._requests
         reply = _CommitResponder(
             requests, commit.id, responded=partial(self._forget_if_ended, number)
         )

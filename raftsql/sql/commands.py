@@ -369,7 +369,8 @@ def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
 
 def build_of(payload: bytes) -> int | None:
     """Return the build that executed a command, or None if there are no statements to replay."""
-    kind, body = payload[1], memoryview(payload)[HEADER.size :]
+    kind = payload[1]
+    body = memoryview(payload)[HEADER.size :]
     if kind == CommandKind.CHUNKED_WRITE:
         return decode_chunked_write(body).write.build
     if kind == CommandKind.WRITE and (write := decode_write(body)).requests:

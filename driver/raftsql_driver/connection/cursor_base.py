@@ -127,8 +127,10 @@ class RemainingRows:
 
     def release(self) -> None:
         """Release the rows on the node, without waiting."""
-        number, prefetched = self.number, self.prefetched
-        self.number, self.prefetched = 0, None
+        number = self.number
+        prefetched = self.prefetched
+        self.number = 0
+        self.prefetched = None
         if prefetched is not None:
             if not prefetched.ticket.done():
                 # The next cursor ID is still in flight. The stream releases it when it arrives.
@@ -342,7 +344,8 @@ class BaseCursor(Generic[ConnectionT]):
     def _set_result(self, traits: StatementTraits, result: StatementResult, rowid: int) -> None:
         """Store a statement's result. `rowid` is the connection's last inserted rowid."""
         self._lastrowid = rowid
-        page, done = result.page, result.done
+        page = result.page
+        done = result.done
         if page is not None:
             if page.cursor:
                 cluster = self._connection._state.cluster
@@ -396,7 +399,8 @@ class BaseCursor(Generic[ConnectionT]):
 
     def _next_page(self) -> Steps[None]:
         """Fetch the next page, and start prefetching the following page."""
-        state, remaining = self._connection._state, self._remaining
+        state = self._connection._state
+        remaining = self._remaining
         state.check_open()
         assert remaining is not None, "the caller checks that more rows exist"
         current = self._connection._transactions.current

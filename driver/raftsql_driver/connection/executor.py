@@ -126,7 +126,9 @@ class Executor:
         Return False if the statement is not such a query, or if the schema may have changed. The
         outcome is then discarded, because the query may need an override after all.
         """
-        state, transactions, traits = self.state, self.transactions, statement_traits(sql)
+        state = self.state
+        transactions = self.transactions
+        traits = statement_traits(sql)
         if not traits.reads or transactions.current is not None or transactions.queue is not None:
             return False
         if not transactions.autocommit and overrides.consistency is None:
@@ -192,7 +194,8 @@ class Executor:
         cursor: AnyCursor | None = None,
     ) -> Steps[StatementResult]:
         """Run a statement's steps, and update the connection and the cursor from the outcome."""
-        state, transactions = self.state, self.transactions
+        state = self.state
+        transactions = self.transactions
         try:
             result = yield from steps
         except Error as error:
@@ -215,7 +218,8 @@ class Executor:
         self, cursor: AnyCursor, sql: str, rows: Iterable[Parameters], timeout: float | None
     ) -> Steps[None]:
         """Execute one statement for many rows. See `bulk` for atomicity in autocommit mode."""
-        state, transactions = self.state, self.transactions
+        state = self.state
+        transactions = self.transactions
         cursor._check_open()
         traits = statement_traits(state.check_sql(sql))
         if not traits.counts:
@@ -310,7 +314,8 @@ class Executor:
         As in sqlite3, an open transaction is committed first unless `autocommit` has been set, and
         the script doesn't begin a transaction implicitly.
         """
-        state, transactions = self.state, self.transactions
+        state = self.state
+        transactions = self.transactions
         cursor._check_open()
         deadline = state.deadline(timeout)
         cursor._reset_result()
@@ -443,7 +448,8 @@ class Executor:
             cursor._load([(int(bool(is_on)),)], [Column(name, None)])
 
     def _change_setting(self, name: str, value: str, deadline: float) -> Steps[None]:
-        state, transactions = self.state, self.transactions
+        state = self.state
+        transactions = self.transactions
         setting = statements.SETTINGS[name]
         if setting is Settings.FOREIGN_KEYS and transactions.is_active:
             return  # SQLite ignores this PRAGMA in a transaction too.

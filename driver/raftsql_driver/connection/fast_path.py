@@ -42,7 +42,8 @@ def prepare(
 
     If the result is None, the caller must use `Executor.execute`.
     """
-    state, transactions = executor.state, executor.transactions
+    state = executor.state
+    transactions = executor.transactions
     seconds = state.call_timeout if overrides.timeout is None else overrides.timeout
     if (
         state.closed
@@ -58,7 +59,8 @@ def prepare(
     ):
         return None
     traits = statements.cached_traits(sql)
-    current, cluster = transactions.current, state.cluster.state
+    current = transactions.current
+    cluster = state.cluster.state
     if not traits.is_passthrough:
         return None
     session = None
@@ -119,7 +121,9 @@ def resume(executor: Executor, cursor: AnyCursor, attempt: Attempt, outcome: Any
 
 def _retry(executor: Executor, attempt: Attempt, outcome: Any) -> Steps[StatementResult]:
     _, request, owner = attempt
-    cluster, run, first = executor.state.cluster.state, request.frame, (request, outcome)
+    cluster = executor.state.cluster.state
+    run = request.frame
+    first = (request, outcome)
     if type(owner) is RemoteTransaction:
         return owner.unpack_result(request, outcome)
     if type(owner) is WriteSession:

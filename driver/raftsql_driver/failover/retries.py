@@ -192,7 +192,8 @@ class Retries:
     def _keep_waiting(self, progress: str) -> Pause:
         if progress != self.previous_failure:
             progress_log.info("%s", progress)
-        self.attempts, self.previous_failure = 0, progress
+        self.attempts = 0
+        self.previous_failure = progress
         self.deadline = max(self.deadline, self.state.clock() + PROGRESS_TIMEOUT_S)
         return Pause(0.0)
 
@@ -245,7 +246,8 @@ def next_attempt(
     A read is spread only if the caller passes its connection's `visit`.
     """
     now = state.clock()
-    run.id, run.timeout_ms = next_id(), budget_ms(deadline - now)
+    run.id = next_id()
+    run.timeout_ms = budget_ms(deadline - now)
     run.max_wait_ms = 0
     if not run.sequence and run.options.consistency >= Consistency.SESSION:
         if state.rotation is None:

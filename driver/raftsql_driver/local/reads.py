@@ -137,14 +137,17 @@ class LocalReads:
 
         Return False on failure.
         """
-        replica, clock = query.replica, self._state.cluster.state.clock
-        status, now = replica.serving_status(self._cluster_id), clock()
+        replica = query.replica
+        clock = self._state.cluster.state.clock
+        status = replica.serving_status(self._cluster_id)
+        now = clock()
         if status is None or now < replica.avoided_until:
             return False
         deadline = min(query.deadline, now + CATCH_UP_MS / 1000)
         level = "stale" if query.max_staleness else "session"
         run = self._state.make_run(_PROBE, Overrides(consistency=level))
-        run.id, run.timeout_ms = retries.next_id(), retries.budget_ms(deadline - now)
+        run.id = retries.next_id()
+        run.timeout_ms = retries.budget_ms(deadline - now)
         run.token = query.min_index
         with suppress(Error):  # If the handshake fails, another node may accept it.
             if type((yield Request(status.address, run, deadline))) is Page:

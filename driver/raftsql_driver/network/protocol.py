@@ -154,7 +154,8 @@ class Handshake:
 
     def hello(self) -> bytes:
         """Return the first bytes to send."""
-        credentials, database = self._credentials, self.database
+        credentials = self._credentials
+        database = self.database
         name = credentials.address.application_name or _program_name()
         if (login := credentials.login) is None:
             hello = Hello(PROTOCOL, name, credentials.token, database=database)
@@ -169,7 +170,8 @@ class Handshake:
 
     def proof(self) -> bytes:
         """Return the response to the node's challenge. This may block for about 0.1 seconds."""
-        login, asked = self._credentials.login, self._challenge
+        login = self._credentials.login
+        asked = self._challenge
         assert asked is not None, "the node has sent a challenge"
         assert login is not None, "only a login accepts a challenge"
         return encode_message(
@@ -212,7 +214,8 @@ class Handshake:
             raise Unavailable(self._problem(_NOT_A_NODE)) from error
 
     def _handle(self, frame: Any) -> None:
-        node, login = self.node, self._credentials.login
+        node = self.node
+        login = self._credentials.login
         if type(frame) is Unreadable:
             raise InterfaceError(frame.explain(sender=node, receiver="the driver"))
         if type(frame) is Challenge:
@@ -387,7 +390,8 @@ class BaseStream:
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the node. If they are invalid, close the stream."""
-        self.liveness, self._silent_s = _RESPONSIVE, 0.0
+        self.liveness = _RESPONSIVE
+        self._silent_s = 0.0
         messages = self._messages
         messages.feed(data)
         while not self.closed:
@@ -481,7 +485,8 @@ class BaseStream:
             self.liveness = Liveness.SUSPECTED
             self.on_suspected(self)
         elif self.liveness is _RESPONSIVE and self._is_probe_due():
-            self.liveness, self._last_probe = Liveness.PROBED, next_id()
+            self.liveness = Liveness.PROBED
+            self._last_probe = next_id()
             self._waiting.append(Validate(self._last_probe, "SELECT 1"))
         if self.liveness is Liveness.SUSPECTED:
             self._abandon_spread_reads()

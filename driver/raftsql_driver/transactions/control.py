@@ -152,7 +152,8 @@ class TransactionControl:
         if level is not None:
             self._isolation_level = conninfo.isolation_level(level)
         yield from self._switch_mode(level is None)
-        self._legacy_autocommit, self._is_autocommit_explicit = level is None, False
+        self._legacy_autocommit = level is None
+        self._is_autocommit_explicit = False
 
     def _switch_mode(self, autocommit: bool) -> Steps[None]:
         """Enable or disable autocommit.
@@ -377,7 +378,8 @@ class TransactionControl:
         fail, so the first write is sent ahead only if another one follows at once.
         """
         name = ascii_upper(traits.argument)
-        current, begins = self.current, self.current is None
+        current = self.current
+        begins = self.current is None
         if current is None:
             if traits.control is not Control.SAVEPOINT:
                 raise errors.sql_error(f"no such savepoint: {traits.argument}")
@@ -438,10 +440,12 @@ class TransactionControl:
         succeed, the transaction can only be rolled back.
         """
         undelivered, self.queue = self.queue or [], []
-        runs, reads = [run for run, _, _ in undelivered], _only_reads(undelivered)
+        runs = [run for run, _, _ in undelivered]
+        reads = _only_reads(undelivered)
         for run in runs:
             read_latest_state(run)
-        current, begins = self.current, self.current is None
+        current = self.current
+        begins = self.current is None
         if current is None:
             begin = self.begin_for_write
             if reads and begin is Begin.IMMEDIATE:

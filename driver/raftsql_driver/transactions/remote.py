@@ -251,10 +251,12 @@ class RemoteTransaction:
         yield from self._confirm(deadline)
         if self.reads_only:
             yield from self._prepare_to_lock(deadline, reads=False)
-        retries, begins = Retries(self.state, deadline, idempotent=True), not self.open
+        retries = Retries(self.state, deadline, idempotent=True)
+        begins = not self.open
         while True:
             if begins:
-                runs[0].begin, runs[0].max_term = self.begin, retries.lost_leaders.max_term
+                runs[0].begin = self.begin
+                runs[0].max_term = retries.lost_leaders.max_term
                 self.node, self.serial = self.state.routes.write_node(self.state.clock()), 0
             pipeline = _Pipeline(runs, self.statements + len(runs))
             try:
@@ -268,7 +270,8 @@ class RemoteTransaction:
                         deliver(self._unpack_pipeline(pipeline))
                     raise
             # Nothing was committed, and a statement's error explains why.
-            self.lost, (request, outcome) = None, pipeline.responses[0]
+            self.lost = None
+            (request, outcome) = pipeline.responses[0]
             if begins and not _has_begun(outcome):
                 assert type(request) is Request, "the other statements follow the first one"
                 yield self._discard(request)
@@ -321,11 +324,15 @@ class RemoteTransaction:
     def make_request(self, run: Run, deadline: float, pipelined: Sequence[Wait] = ()) -> Request:
         """Assign IDs to `run` and the `pipelined` statements, and return their request."""
         timeout_ms = budget_ms(deadline - self.state.clock())
-        run.id, run.transaction, run.timeout_ms = next_id(), self.number, timeout_ms
+        run.id = next_id()
+        run.transaction = self.number
+        run.timeout_ms = timeout_ms
         self.statements += 1 + len(pipelined)
         for wait in pipelined:
             frame = wait.frame
-            frame.id, frame.transaction, frame.timeout_ms = next_id(), self.number, timeout_ms
+            frame.id = next_id()
+            frame.transaction = self.number
+            frame.timeout_ms = timeout_ms
         return Request(self.node, run, deadline, self.serial, pipelined)
 
     def _outcome_of(self, step: Request | Send | Wait) -> Steps[Any]:
@@ -393,7 +400,8 @@ class RemoteTransaction:
         """
         self.open, self.serial = False, request.serial
         abort = self.abort()
-        self.number, self.statements = _next_number(), 0
+        self.number = _next_number()
+        self.statements = 0
         return abort
 
     def commit(self, deadline: float) -> Steps[int]:
@@ -414,7 +422,8 @@ class RemoteTransaction:
 
     def _commit(self, deadline: float, pipeline: _Pipeline | None) -> Steps[int]:
         while True:
-            session, retries = self.state.session, Retries(self.state, deadline)
+            session = self.state.session
+            retries = Retries(self.state, deadline)
             sequence = session.next_sequence() if session.number else 0
             try:
                 result = yield from self._send_commit(retries, session, sequence, pipeline)
@@ -438,7 +447,9 @@ class RemoteTransaction:
 
         If the outcome is unknown, retry only the COMMIT, on the current leader.
         """
-        state, node, serial = self.state, self.node, self.serial
+        state = self.state
+        node = self.node
+        serial = self.serial
         number = session.number if sequence else 0
         required = pipeline.statements if pipeline else self.statements if self.sent_ahead else 0
         while True:

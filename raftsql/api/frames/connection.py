@@ -218,7 +218,8 @@ class ClientConnection(asyncio.Protocol):
 
     async def _handshake(self) -> ClientStream:
         """Authenticate the client and open its stream. Raises CallRejected or a decoding error."""
-        service, batch = self._service, await self._handshake_message()
+        service = self._service
+        batch = await self._handshake_message()
         hello = batch[0] if batch else None
         if not isinstance(hello, frames.Hello):
             raise FramingError("the first frame must be Hello")
@@ -234,7 +235,8 @@ class ClientConnection(asyncio.Protocol):
         if hello.forwarded:
             stream.forwarding_node = ForwardingNode(hello.node)
         self._connection.mark_authenticated()
-        self._state, self._frames = _State.OPEN, batch[1:]
+        self._state = _State.OPEN
+        self._frames = batch[1:]
         self._reader.max_bytes = frames.MAX_REQUEST_BYTES
         stream.responses.put(service.welcome(caller, signature))
         stream.responses.resume(self._write)
@@ -250,7 +252,8 @@ class ClientConnection(asyncio.Protocol):
     async def _identify(self, hello: frames.Hello) -> tuple[Caller | None, bytes]:
         """Return the caller, and this node's signature if the caller proved a password. Raises
         AuthError."""
-        authenticator, peer = self._service.authenticator, self._connection.peer
+        authenticator = self._service.authenticator
+        peer = self._connection.peer
         if hello.forwarded:
             if not (self._connection.is_node and authenticator.secret.is_proof(hello.token)):
                 raise AuthError("only the nodes of this cluster may forward requests")

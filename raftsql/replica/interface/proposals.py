@@ -66,7 +66,9 @@ class Proposals:
     """Submits the node's own requests. Each coroutine raises RequestError if its request fails."""
 
     def __init__(self, replica: Replica, wake: Callable[[], None]) -> None:
-        self._replica, self._now_ms, self._wake = replica, replica.io.now_ms, wake
+        self._replica = replica
+        self._now_ms = replica.io.now_ms
+        self._wake = wake
 
     async def apply(
         self,
@@ -135,7 +137,8 @@ class Proposals:
 
     async def stale_read(self, sql: str, user: int, seconds: float) -> bytes:
         """Return the encoded rows of a query on this node's current data."""
-        reply, counters = FutureReply(), ConnectionCounters(user=user)
+        reply = FutureReply()
+        counters = ConnectionCounters(user=user)
         deadline_ms = self._deadline_ms(seconds)
         options = StatementOptions(consistency=Consistency.STALE)
         read = Read(sql, None, reply, options=options, counters=counters, deadline_ms=deadline_ms)

@@ -172,10 +172,12 @@ class ReadExecutor:
             )  # fmt: skip
 
     def _reject(self, reads: list[Read], error: ReadBusy | FatalReadError) -> None:
-        error_code, message = ErrorCode.OVERLOADED, str(error)
+        error_code = ErrorCode.OVERLOADED
+        message = str(error)
         if isinstance(error, FatalReadError):
             self._fail(error.reason(self._stores.database))
-            error_code, message = ErrorCode.SHUTTING_DOWN, "the node is shutting down"
+            error_code = ErrorCode.SHUTTING_DOWN
+            message = "the node is shutting down"
         for read in reads:
             read.reply.rejected(error_code, message)
 

@@ -182,7 +182,8 @@ class WriteBatcher:
 
     def _execute_plain(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
         """Execute `writes` on the plain path, until the batch is full. Raises Detour."""
-        io, machine = self._io, self._io.machine
+        io = self._io
+        machine = self._io.machine
         uncommitted = machine.uncommitted
         plain = PlainPath(uncommitted, writes[0].settings, io.now_ms, io.watch_disk())
         with machine.guard:
@@ -204,7 +205,8 @@ class WriteBatcher:
         replay would have no time limit, so they execute again instead. The failed write may have
         depended on them, so it returns to the queue. If it has timed out, it gets no more time.
         """
-        io, uncommitted = self._io, self._io.machine.uncommitted
+        io = self._io
+        uncommitted = self._io.machine.uncommitted
         if uncommitted.executed and not uncommitted.is_open:  # The plain path has failed.
             uncommitted.discard()
             batch.commands.clear()
@@ -220,10 +222,12 @@ class WriteBatcher:
                 last.spent_ms = spent_ms
 
     def _fill(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
-        io, uncommitted = self._io, self._io.machine.uncommitted
+        io = self._io
+        uncommitted = self._io.machine.uncommitted
         end_ms = io.now_ms() + MAX_BATCH_MS
         for write in filterfalse(batch.is_finished, writes):
-            now_ms, command = io.now_ms(), None
+            now_ms = io.now_ms()
+            command = None
             if write is not writes[0] and (now_ms > end_ms or not uncommitted.has_room):
                 break
             if not is_abandoned(write, now_ms):
@@ -271,7 +275,8 @@ class WriteBatcher:
 
     def _is_enabled(self, write: Write) -> bool:
         """Return whether every member can apply a command. Otherwise, reject the command."""
-        required, current = REQUIRED_CLUSTER_VERSION[write.kind], self._io.machine.cluster.version
+        required = REQUIRED_CLUSTER_VERSION[write.kind]
+        current = self._io.machine.cluster.version
         if required > current:
             write.reply.rejected(
                 ErrorCode.BAD_REQUEST,
@@ -293,7 +298,8 @@ class WriteBatcher:
         )
 
     def _propose(self, commands: dict[Write, Executed], others: list[Write]) -> None:
-        writes, executed = [*commands, *others], [*commands.values()]
+        writes = [*commands, *others]
+        executed = [*commands.values()]
         more = list(map(self._command, others))
         if dropped := self._commits.propose(self.purpose, writes, executed, more):
             if executed:

@@ -223,8 +223,11 @@ class ClientTransaction:
         counters: Counters = ZERO_COUNTERS,
     ) -> None:
         self._context = context
-        self._node, self._io = context.node, context.io
-        self._lock, self._proposer, self._commits = context.lock, context.proposer, context.commits
+        self._node = context.node
+        self._io = context.io
+        self._lock = context.lock
+        self._proposer = context.proposer
+        self._commits = context.commits
         self._on_end = on_end
         self.settings = settings
         self.mode = mode
@@ -330,7 +333,8 @@ class ClientTransaction:
                 ErrorCode.OUTCOME_UNKNOWN, "the transaction is already being committed"
             )
         else:
-            write.settings, self._commit = self.settings, write
+            write.settings = self.settings
+            self._commit = write
             self._required_successes = required_successes
             write.options = StatementOptions(timeouts=self.timeouts)
             write.may_use_disk_reserve = True
@@ -362,7 +366,8 @@ class ClientTransaction:
             return
         if self.state is State.WAITING:
             self._lock.withdraw(self)
-        self.state, self._ended_by = State.ABORTED, (error_code, reason)
+        self.state = State.ABORTED
+        self._ended_by = (error_code, reason)
         if self._view is not None:
             self._view.close()
             self._view = None
@@ -527,7 +532,8 @@ class ClientTransaction:
             reads = ViewReads(self._view.read_set)
             self._earlier_reads = reads, self._view.position.index
         self._finish_reading()
-        uncommitted, stats = self._io.machine.uncommitted, self._context.concurrency
+        uncommitted = self._io.machine.uncommitted
+        stats = self._context.concurrency
         self._open = ConcurrentTransaction(uncommitted, self.settings, self.counters, reads, stats)
 
     def _update_earlier_reads(self) -> None:
@@ -539,17 +545,20 @@ class ClientTransaction:
 
     def _begin_ordinary(self) -> None:
         """Begin the transaction, and repeat its reads if other clients have written since."""
-        view, request = self._view, self._requests[0]
+        view = self._view
+        request = self._requests[0]
         if view is None or view.position.index >= self._commits.last_change:
             try:
                 self._run_plain(request, lambda _: self._begin(), self._opened)
             except Detour:
                 self._submit(State.OPENING, self._begin, self._opened)
             return
-        entries, clock_ms = _since(self._node.log, view.position.index), self._proposer.next_clock()
+        entries = _since(self._node.log, view.position.index)
+        clock_ms = self._proposer.next_clock()
 
         def begin_plain(plain: PlainPath) -> OpenTransaction | Failed:
-            open_, seed = self._begin(), self._io.seed()
+            open_ = self._begin()
+            seed = self._io.seed()
             changed = open_.find_changed_plain_read(plain, view.read_set, entries, clock_ms, seed)
             return open_ if changed is None else conflict(changed.sql)
 
@@ -572,7 +581,8 @@ class ClientTransaction:
         clock_ms: int,
     ) -> OpenTransaction | Failed:
         """Begin the transaction, and repeat its reads under the limits of its first write."""
-        open_, check = self._begin(), self._check_for(request)
+        open_ = self._begin()
+        check = self._check_for(request)
         changed = open_.find_changed_read(
             view.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
         )
@@ -618,7 +628,8 @@ class ClientTransaction:
         elif request.settings is not None:
             request.obstacle = Obstacle.OTHER_SETTINGS
         else:
-            clock_ms, seed = self._proposer.next_clock(), self._io.seed()
+            clock_ms = self._proposer.next_clock()
+            seed = self._io.seed()
             job = partial(open_.execute_plain, statement=statement, clock_ms=clock_ms, seed=seed)
             try:
                 self._run_plain(request, job, self._executed)
@@ -651,7 +662,9 @@ class ClientTransaction:
     def _execute(
         self, open_: Transaction, request: TransactionRequest, clock_ms: int
     ) -> Done | Failed:
-        check, seed, statements = self._check_for(request), self._io.seed, request.statements
+        check = self._check_for(request)
+        seed = self._io.seed
+        statements = request.statements
         settings = self.settings if request.settings is None else request.settings
         if statements and (failed := open_.change_settings(settings, check)):
             return failed
@@ -701,7 +714,8 @@ class ClientTransaction:
             return
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
-        open_, clock_ms = self._open, self._proposer.next_clock()
+        open_ = self._open
+        clock_ms = self._proposer.next_clock()
         done = partial(self._prepared, write)
         if not write.obstacle:
             self._update_earlier_reads()
@@ -725,7 +739,8 @@ class ClientTransaction:
         elif command is ABANDONED:
             self._abandon_commit(write, "the transaction was validated")
         elif isinstance(command, Failed):
-            self._commit, self._has_failed_commit = None, True
+            self._commit = None
+            self._has_failed_commit = True
             write.reply.result(encode(command), 0)
         elif command.chunks is None:
             self._propose(write, command)
@@ -752,7 +767,8 @@ class ClientTransaction:
             write.reply.rejected(ErrorCode.TRANSACTION_ABORTED, reason)
 
     def _finish_without_command(self, write: Write) -> None:
-        self.state, self._commit = State.FINISHED, None
+        self.state = State.FINISHED
+        self._commit = None
         self._finish_reading()
         self._leave()
         write.reply.result(NOTHING_DONE, 0)
