@@ -103,7 +103,7 @@ Trace = Annotated[str, msgspec.Meta(max_length=600)]
 MESSAGE_BYTES: Final = 1 << 20
 """Target size of a message that batches several frames. It is far enough below `MAX_BATCH_BYTES`
 that the size of a `Run` can be estimated."""
-_RUN_BYTES: Final = 256
+_RUN_BYTES: Final = 160
 """The estimated size of a `Run` without its body and its trace."""
 # One byte of a message can decode to a hundred bytes of list in memory, so every list has a maximum
 # length. The decoder checks the length before it reads the items.

@@ -283,7 +283,7 @@ def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
     """
     done = f.Done(5, 9, counted=(1, 12))
     table._state.record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
-    run = table._state.make_run(b"", None)
+    run = table._state.make_run(b"")
     assert (run.last_insert_rowid, run.changes, run.total_changes) == (9, 1, 12)
 
 

@@ -586,7 +586,7 @@ def test_interrupted_statement_aborts_transaction() -> None:
 def test_undecodable_first_response_does_not_begin_transaction() -> None:
     script = Script().with_session()
     current = RemoteTransaction(script.state, Begin.IMMEDIATE)
-    with pytest.raises(ValueError, match="truncated"):
+    with pytest.raises(errors.OutcomeUnknown):
         statement(script, current, f.Result(0, msgspec.Raw(b"")))
     assert not current.open
     assert script.sent[0].frame.transaction == script.frames[0].transaction != current.number
