@@ -70,10 +70,10 @@ class MemoryBudget:
         self.max_workers = min(MAX_WORKERS, max_bytes // (PROCESS_BYTES + SMALL_WORKER_BYTES))
         self._large_cache_bytes = large_cache_bytes(max_bytes)
 
-    def cache_size(self, worker: Usage, workers: Iterable[Usage], running: int) -> int:
-        """Return the size of the page cache for `worker`, which is one of `running` busy ones."""
+    def cache_size(self, worker: Usage, workers: Iterable[Usage], busy: int) -> int:
+        """Return the size of the page cache for `worker`, which is one of `busy` busy workers."""
         large = _large(workers)
-        needed = sum(each.memory_bytes for each in large) + running * self._large_cache_bytes
+        needed = sum(each.memory_bytes for each in large) + busy * self._large_cache_bytes
         has_room = needed <= self.max_bytes // 2 and worker.memory_bytes < self.max_bytes // 16
         return self._large_cache_bytes if has_room else SMALL_CACHE_BYTES
 
