@@ -72,7 +72,6 @@ lint: $(STAMP) ## Check formatting, lint rules, imports, the generated gRPC code
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
-	$(BIN)/python tools/check_raft_boundary.py
 	$(BIN)/python tools/check_tasks.py
 	$(BIN)/deptry raftsql driver shell proto
 	$(BIN)/deptry benchmarks examples tests tools --non-dev-dependency-groups dev,bench,docs,ecosystem

@@ -13,8 +13,8 @@ current role, which is a `Follower`, a `Candidate` or a `Leader`:
 A candidate that loses, a leader without a quorum, and any node that sees a higher term become
 followers.
 
-Other packages may read a node's fields, but change it only through its inputs. The methods from
-"Role transitions" on are for the roles. `tools/check_raft_boundary.py` enforces both rules.
+Other packages see a node only through the protocols in `interface.py`. The methods from
+"Role transitions" on are for the roles.
 
 The caller passes the current time, in milliseconds of a monotonic clock, with each input that needs
 it. The caller also supplies the random number generator.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
+from raftsql.raft.interface import ReportInputs
 from raftsql.raft.messages import Impairment
-from raftsql.raft.node import Node
 
 
 class Limitation(Enum):
@@ -46,7 +46,7 @@ def describe_impairment(impairment: Impairment) -> str:
 class Condition:
     """The current limitations of a replica. Each change is reported to the Raft core."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: ReportInputs) -> None:
         self._node = node
         self._limitations: set[Limitation] = set()
 

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, assert_never
 
+from raftsql.raft.interface import TransferInputs
 from raftsql.raft.messages import NO_NODE, Impairment, NodeId
-from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.condition import describe_impairment
 from raftsql.replica.write_queue.scheduler import TransactionScheduler
@@ -59,7 +59,7 @@ class Handover:
 
     def __init__(
         self,
-        node: Node,
+        node: TransferInputs,
         scheduler: TransactionScheduler,
         target: NodeId,
         *,

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from raftsql.raft.node import Node
+from raftsql.raft.interface import NodeView
 from raftsql.raft.ready import Save
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.stores import Stores
@@ -34,7 +34,7 @@ class JournalWriter:
     def __init__(
         self,
         stores: Stores,
-        node: Node,
+        node: NodeView,
         executor: SerialExecutor,
         metrics: NodeMetrics,
         saved: Callable[[Save, int], None],

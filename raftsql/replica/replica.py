@@ -17,9 +17,9 @@ from typing import Protocol
 
 from raftsql.engine.transactions.concurrent import ConcurrencyStats
 from raftsql.raft.fitness import OwnWork
+from raftsql.raft.interface import DrivenNode
 from raftsql.raft.membership import Change, InvalidMembershipChange
 from raftsql.raft.messages import NO_NODE, Entry, Envelope, NodeId, SnapshotMeta
-from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, Save
 from raftsql.replica.condition import Condition, Limitation, describe_impairment
 from raftsql.replica.handover import Handover, Phase
@@ -103,7 +103,7 @@ class ReplicaIO(WriterIO, Protocol):
 class Replica:
     """Executes client requests on one node, and carries out the work of its Raft core."""
 
-    def __init__(self, node: Node, io: ReplicaIO) -> None:
+    def __init__(self, node: DrivenNode, io: ReplicaIO) -> None:
         self.node = node
         self.io = io
         self.condition = Condition(node)

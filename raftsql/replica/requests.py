@@ -17,8 +17,8 @@ from msgspec import Struct
 from raftsql.engine.queries.reader import NO_COUNTERS, ConnectionCounters, Page, ServerCursor
 from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
 from raftsql.engine.transactions.read_set import ReadSet
+from raftsql.raft.interface import ReadInputs
 from raftsql.raft.messages import Entry, NodeId, Position
-from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
 from raftsql.sql.commands import (
     DEFAULT_OPTIONS,
@@ -436,7 +436,7 @@ Serve = Callable[[list[Read]], None]
 class PendingReads:
     """The reads that are waiting for a read index to arrive or to be applied."""
 
-    def __init__(self, node: Node, serve: Serve, now_ms: Callable[[], int]) -> None:
+    def __init__(self, node: ReadInputs, serve: Serve, now_ms: Callable[[], int]) -> None:
         """Create an empty queue of reads.
 
         `serve` runs a list of reads. `now_ms` returns the current time, and is used because

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 import apsw
 
+from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import Impairment
-from raftsql.raft.node import Node
 from raftsql.replica.condition import Condition, Limitation, describe_impairment
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Purpose, WriteLock
@@ -69,7 +69,7 @@ class LocalVacuum:
 
     def __init__(
         self,
-        node: Node,
+        node: NodeView,
         condition: Condition,
         io: WriterIO,
         lock: WriteLock,

@@ -22,6 +22,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import NO_NODE, Impairment, NodeId
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import RequestError, not_leader
@@ -69,7 +70,9 @@ class VacuumRound:
 
     def __init__(self, replica: Replica, index: int, rounds: dict[int, VacuumRound]) -> None:
         """Join the node's `rounds` until `close`. Only the oldest of them proceeds."""
-        self._replica, self._node, self._rounds = replica, replica.node, rounds
+        self._replica = replica
+        self._node: NodeView = replica.node
+        self._rounds = rounds
         rounds[index] = self
         self.index, self.term = index, replica.node.term
         self.polled_ms = replica.io.now_ms()

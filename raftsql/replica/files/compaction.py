@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from raftsql.raft.interface import CompactionInputs
 from raftsql.raft.messages import NodeId
-from raftsql.raft.node import Node
 from raftsql.replica.checkpoints.rules import Copied
 from raftsql.replica.checkpoints.runner import CheckpointRunner
 from raftsql.replica.executor import SerialExecutor
@@ -50,7 +50,7 @@ class LogCompaction:
 
     def __init__(
         self,
-        node: Node,
+        node: CompactionInputs,
         journal: Journal,
         executor: SerialExecutor,
         checkpoints: CheckpointRunner,

@@ -27,7 +27,7 @@ from typing import Final
 
 from raftsql.engine.errors import disk_full
 from raftsql.engine.statements.interrupt import DiskCheck
-from raftsql.raft.node import Node
+from raftsql.raft.interface import NodeView
 from raftsql.replica.condition import Condition, Limitation
 from raftsql.sql.commands import Failed
 from raftsql.storage import journal
@@ -50,7 +50,7 @@ With a divisor of 16, the log keeps 1/16 of the reserve. DELETE and DROP may use
 class DiskSpace:
     """Measures this node's free disk space, and decides whether a write may proceed."""
 
-    def __init__(self, database: Path, node: Node, condition: Condition) -> None:
+    def __init__(self, database: Path, node: NodeView, condition: Condition) -> None:
         """Create a monitor for the disk that holds `database`."""
         self._database = database
         self._node = node

@@ -24,8 +24,8 @@ from raftsql.engine.files import restore
 from raftsql.engine.files.restore import install, sibling_path
 from raftsql.engine.files.snapshot import Disk, copy
 from raftsql.engine.statements.headers import HEADER_BYTES
+from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import Entry, Position, SnapshotMeta
-from raftsql.raft.node import Node
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.checkpoints.writeback import freed_in_background
 from raftsql.replica.condition import Condition, Limitation
@@ -81,7 +81,7 @@ class DatabaseInstaller:
     def __init__(
         self,
         stores: Stores,
-        node: Node,
+        node: NodeView,
         condition: Condition,
         database: SerialExecutor,
         checkpoints: CheckpointJobs,

@@ -23,10 +23,9 @@ from raftsql.engine.files.restore import begin, finish_install, install
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.queries import temporary_files
 from raftsql.raft.config import Config
-from raftsql.raft.log import Log
+from raftsql.raft.interface import DrivenNode, start_node
 from raftsql.raft.membership import Member, Membership, decode, first_membership_entry
 from raftsql.raft.messages import NO_NODE, HardState, Position
-from raftsql.raft.node import Node
 from raftsql.replica.files.database_file import open_machine
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.reads.readers import Readers
@@ -145,21 +144,17 @@ def bootstrap_branch(
 
 def open_node(
     config: Config, stores: Stores, *, now: int, random_below: Callable[[int], int]
-) -> Node:
+) -> DrivenNode:
     journal, machine = stores.journal, stores.machine
-    log = Log(
+    return start_node(
+        config,
+        state=journal.state,
         base=journal.base,
         runs=journal.runs(),
         last_index=journal.last.index,
         applied=machine.applied.index,
         read=journal.read,
-    )
-    membership = decode(machine.membership) if machine.membership else Membership()
-    return Node(
-        config,
-        state=journal.state,
-        log=log,
-        membership=membership,
+        membership=decode(machine.membership) if machine.membership else Membership(),
         now=now,
         random_below=random_below,
     )

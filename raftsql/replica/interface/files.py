@@ -12,8 +12,8 @@ from typing import NamedTuple
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.restore import sibling_path
+from raftsql.raft.interface import ReportInputs
 from raftsql.raft.messages import InstallSnapshot, NodeId, SnapshotMeta
-from raftsql.raft.node import Node
 from raftsql.replica.files.compaction import LogCompaction
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.files.file_store import FileStore, free
@@ -34,7 +34,9 @@ class DatabaseFiles:
     def __init__(
         self, replica: Replica, stores: Stores, installer: DatabaseInstaller, disk_space: DiskSpace
     ) -> None:
-        self._node, self._now_ms, self._stores = replica.node, replica.io.now_ms, stores
+        self._node: ReportInputs = replica.node
+        self._now_ms = replica.io.now_ms
+        self._stores = stores
         self._installer, self._disk_space = installer, disk_space
         self.is_restoring = False
         """Whether this leader is preparing a restore, which a change of leader would abort."""
@@ -120,7 +122,7 @@ class Snapshots:
 
     def __init__(
         self,
-        node: Node,
+        node: ReportInputs,
         stores: Stores,
         installer: DatabaseInstaller,
         compaction: LogCompaction,

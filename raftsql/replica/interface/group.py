@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from raftsql.raft.interface import NodeView, ReportInputs
 from raftsql.raft.membership import Change, Membership
 from raftsql.raft.messages import NodeId
 from raftsql.replica.cluster_clock import ClusterClock
@@ -37,7 +38,8 @@ class RaftGroup:
         transport: Transport,
         wake: Callable[[], None],
     ) -> None:
-        self._replica, self._node = replica, replica.node
+        self._replica = replica
+        self._node: NodeView = replica.node
         self._proposals, self._transport, self._wake = proposals, transport, wake
         self.node_id = replica.node.id
         self.cluster_id = f"{replica.node.config.cluster:016x}"
@@ -166,7 +168,8 @@ class PeerInput:
     def __init__(
         self, replica: Replica, clock: ClusterClock, receive: Receive, wake: Callable[[], None]
     ) -> None:
-        self._node, self._now_ms = replica.node, replica.io.now_ms
+        self._node: ReportInputs = replica.node
+        self._now_ms = replica.io.now_ms
         self._clock, self._wake = clock, wake
         self.receive = receive
 

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import Entry, Position
-from raftsql.raft.node import Node
 from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.files.compaction import LogCompaction
 from raftsql.replica.files.stores import Stores
@@ -31,7 +31,7 @@ class ReplicatedLog:
     """This node's copy of the Raft log."""
 
     def __init__(
-        self, node: Node, stores: Stores, jobs: BackgroundJobs, compaction: LogCompaction
+        self, node: NodeView, stores: Stores, jobs: BackgroundJobs, compaction: LogCompaction
     ) -> None:
         self._node, self._stores, self._jobs, self._compaction = node, stores, jobs, compaction
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.checksum import Checksum
+from raftsql.raft.interface import RepairInputs
 from raftsql.raft.messages import NodeId
 from raftsql.replica.files.background_jobs import Checksums, NoChecksum
 from raftsql.replica.health import RepairStatus
@@ -40,7 +41,10 @@ class Repairs:
         proposals: Proposals,
         read_failed: Callable[[BaseException], None],
     ) -> None:
-        self._node, self._io, self._repair, self._runner = replica.node, replica.io, repair, runner
+        self._node: RepairInputs = replica.node
+        self._io = replica.io
+        self._repair = repair
+        self._runner = runner
         self._checksums, self._proposals, self._read_failed = checksums, proposals, read_failed
 
     # Comparing replicas.

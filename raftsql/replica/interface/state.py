@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from raftsql.raft import membership
+from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import NodeId
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.replica import Replica
@@ -16,7 +17,9 @@ class AppliedState:
     """Users, sessions and other facts as of the last entry that this node has applied."""
 
     def __init__(self, replica: Replica, repair: Repair) -> None:
-        self._replica, self._node, self._io = replica, replica.node, replica.io
+        self._replica = replica
+        self._node: NodeView = replica.node
+        self._io = replica.io
         self._repair = repair
 
     @property

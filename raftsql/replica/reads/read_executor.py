@@ -24,7 +24,7 @@ from raftsql.engine.queries.reader import (
     ServerCursor,
     internal_failure,
 )
-from raftsql.raft.node import Node
+from raftsql.raft.interface import NodeView
 from raftsql.replica.reads.readers import OpenDatabase, SchemaNotLoaded
 from raftsql.replica.reads.worker_pool import TOO_MANY_HELD, WorkerPool
 from raftsql.replica.reads.worker_process import WorkerProcess
@@ -52,7 +52,7 @@ class ReadExecutor:
     def __init__(
         self,
         stores: OpenDatabase,
-        node: Node,
+        node: NodeView,
         slices: TimeSlices,
         *,
         now_ms: Callable[[], int],

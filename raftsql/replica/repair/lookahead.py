@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of, kind_of
-from raftsql.raft.log import Log
+from raftsql.raft.interface import LogView
 from raftsql.raft.messages import Entry, NodeId
 from raftsql.sql.access import NO_USERS, Access, InvalidAccessChange, apply_change, decode_change
 from raftsql.sql.commands import CommandKind, decode_number, texts_of, user_of
@@ -34,7 +34,7 @@ class Choice(msgspec.Struct, frozen=True):
 class Lookahead:
     """What the committed log says beyond the database's applied index."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: LogView) -> None:
         self._log = log
         self._start = 0
         self.index = 0

@@ -31,6 +31,7 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Struct
 
 from raftsql.engine.errors import DatabaseCorrupted, Diverged, is_repairable
+from raftsql.raft.interface import RepairInputs
 from raftsql.raft.messages import NodeId
 from raftsql.replica.health import Health, RepairStatus
 from raftsql.replica.repair.lookahead import Lookahead
@@ -100,7 +101,7 @@ class Repair:
 
     def __init__(self, replica: Replica, record: RepairRecord) -> None:
         self._replica = replica
-        self._node = replica.node
+        self._node: RepairInputs = replica.node
         self._record = record
         self.lookahead = Lookahead(self._node.log)
         self.fault: Fault | None = None

@@ -17,8 +17,8 @@ from operator import attrgetter
 from msgspec import Struct
 
 from raftsql.engine.writes.uncommitted import Executed
+from raftsql.raft.interface import WriteInputs
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write
 from raftsql.replica.write_queue.io import WriterIO
@@ -69,7 +69,12 @@ class PendingCommits:
     """Proposes commits, and decides when they are applied and what may execute on top of them."""
 
     def __init__(
-        self, node: Node, io: WriterIO, lock: WriteLock, proposer: Proposer, writes: PendingWrites
+        self,
+        node: WriteInputs,
+        io: WriterIO,
+        lock: WriteLock,
+        proposer: Proposer,
+        writes: PendingWrites,
     ) -> None:
         self._node = node
         self._io = io

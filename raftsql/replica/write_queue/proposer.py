@@ -23,7 +23,7 @@ from msgspec import Struct
 from raftsql.engine.statements.headers import header_of
 from raftsql.engine.writes.chunks import RequestLog
 from raftsql.engine.writes.uncommitted import Executed
-from raftsql.raft.node import Node
+from raftsql.raft.interface import WriteInputs
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write
 from raftsql.replica.write_queue.io import WriterIO
@@ -49,7 +49,7 @@ class _Series(Struct):
 class Proposer:
     """Proposes commands, and the chunks of one large write at a time."""
 
-    def __init__(self, node: Node, io: WriterIO, writes: PendingWrites) -> None:
+    def __init__(self, node: WriteInputs, io: WriterIO, writes: PendingWrites) -> None:
         self._node = node
         self._io = io
         self._writes = writes

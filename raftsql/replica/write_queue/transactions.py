@@ -48,9 +48,8 @@ from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
 from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.uncommitted import Executed
-from raftsql.raft.log import Log
+from raftsql.raft.interface import LogView, NodeView
 from raftsql.raft.messages import Entry
-from raftsql.raft.node import Node
 from raftsql.replica.requests import (
     Read,
     Reply,
@@ -197,7 +196,7 @@ class Hold(Struct):
 class TransactionContext(Struct, frozen=True):
     """The parts of a replica that its transactions use."""
 
-    node: Node
+    node: NodeView
     io: WriterIO
     lock: WriteLock
     proposer: Proposer
@@ -816,7 +815,7 @@ def _is_conflict(result: object) -> TypeGuard[Failed]:
     return isinstance(result, Failed) and result.error_code is ErrorCode.SERIALIZATION
 
 
-def _since(log: Log, index: int) -> Sequence[Entry] | None:
+def _since(log: LogView, index: int) -> Sequence[Entry] | None:
     """Return the entries after `index`, or None if there are too many or some were compacted."""
     count = log.last.index - index
     if index < log.base.index or count > MAX_INSPECTED_ENTRIES:
