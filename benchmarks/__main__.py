@@ -155,16 +155,33 @@ def parse_arguments() -> argparse.Namespace:
         help=f"Steps to run, by name or prefix (default: all except {', '.join(OPT_IN)}): "
         f"{', '.join(names)}",
     )
-    add("--events", nargs="+", metavar="NAME", default=[""], help="Events of the steps "
+    add(
+        "--events",
+        nargs="+",
+        metavar="NAME",
+        default=[""],
+        help="Events of the steps "
         "availability and difficult, by name or prefix (default: all): "
-        + ", ".join(each.name for each in (*EVENTS, *DIFFICULT_EVENTS)))  # fmt: skip
+        + ", ".join(each.name for each in (*EVENTS, *DIFFICULT_EVENTS)),
+    )
     add("--seconds", type=float, help="Measured time of each turn in seconds (default: 3)")
     add("--turns", type=int, help="Number of turns for each system (default: 3)")
     add("--smoke", action="store_true", help="Check that the suite works, using tiny data sets")
-    add("--systems", nargs="+", metavar="NAME", default=[""], help="Systems to measure, by name "
-        "or prefix, such as PostgreSQL (default: all that are installed)")  # fmt: skip
-    add("--no-peers", dest="systems", action="store_const", const=[RAFTSQL],
-        help=f"Short for --systems {RAFTSQL}")  # fmt: skip
+    add(
+        "--systems",
+        nargs="+",
+        metavar="NAME",
+        default=[""],
+        help="Systems to measure, by name "
+        "or prefix, such as PostgreSQL (default: all that are installed)",
+    )
+    add(
+        "--no-peers",
+        dest="systems",
+        action="store_const",
+        const=[RAFTSQL],
+        help=f"Short for --systems {RAFTSQL}",
+    )
     add("--no-delay", action="store_true", help="Measure only on loopback")
     add(
         "--directory",
@@ -172,8 +189,12 @@ def parse_arguments() -> argparse.Namespace:
         default=ROOT / "build",
         help="Directory on the disk to measure, for the nodes' data (default: build)",
     )
-    add("--output", type=Path, help="JSON file to update (default: benchmarks/results.json, or "
-        "build/smoke.json with --smoke)")  # fmt: skip
+    add(
+        "--output",
+        type=Path,
+        help="JSON file to update (default: benchmarks/results.json, or "
+        "build/smoke.json with --smoke)",
+    )
     smoke = parser.parse_args().smoke
     parser.set_defaults(
         seconds=0.1 if smoke else 3.0,
@@ -227,9 +248,14 @@ def main() -> int:
         directory = Path(temporary)
         conditions = describe_conditions(options, installed.values(), networks, directory)
         runner = Runner(
-            installed, networks, conditions, output=options.output, directory=directory,
-            seconds=options.seconds, turns=options.turns,
-        )  # fmt: skip
+            installed,
+            networks,
+            conditions,
+            output=options.output,
+            directory=directory,
+            seconds=options.seconds,
+            turns=options.turns,
+        )
         with closing(runner):
             for number, (name, step) in enumerate(selected.items(), 1):
                 print(f"[{number}/{len(selected)}] {name}", flush=True)

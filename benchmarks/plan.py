@@ -33,7 +33,8 @@ DATABASE_SIZES_MB = (5, 50, 500)
 LARGE_MB = 5000
 DATABASES = 16
 PEOPLE = 5000
-BIG_TABLE, BIG_RECORD_BYTES = Table("big", fields=1), 1000
+BIG_TABLE = Table("big", fields=1)
+BIG_RECORD_BYTES = 1000
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,8 @@ class Scenario:
 
 def comparisons(shrink: int = 1) -> list[Scenario]:
     """Return the scenarios that compare systems. `shrink` divides the sizes of the data sets."""
-    insert, read = Insert(), _read(shrink)
+    insert = Insert()
+    read = _read(shrink)
     raw = results.RQLITE_RAW
     read_variants = results.QUORUM, results.RQLITE_WEAK, raw
 

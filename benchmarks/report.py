@@ -253,8 +253,10 @@ def dqlite(results: Results) -> str:
 def transactions(results: Results) -> str:
     rows = [
         [
-            f"{TITLES[scenario]} ({cell.unit})", network,
-            _median(results.find(scenario, network, baseline)), _median(cell),
+            f"{TITLES[scenario]} ({cell.unit})",
+            network,
+            _median(results.find(scenario, network, baseline)),
+            _median(cell),
             "" if cell.error else f"{cell.retried:.1%}",
             _median(results.find(scenario, network, POSTGRESQL)),
         ]
@@ -262,7 +264,7 @@ def transactions(results: Results) -> str:
         for system, baseline in SERIALIZABLE_BASELINES.items()
         for network in NETWORKS
         if (cell := results.find(scenario, network, system))
-    ]  # fmt: skip
+    ]
     header = ["Workload", "Network", "Serializable", "Concurrent", "Retried", POSTGRESQL]
     return table(header, rows, labels=2)
 
@@ -334,7 +336,8 @@ def _our_pauses(
     def seconds(pause: float) -> str:
         return f"**{pause:.1f}**" if round(pause, 1) > PROMISED_SECONDS else f"{pause:.1f}"
 
-    rows, cells = [], []
+    rows = []
+    cells = []
     for event in events:
         if (cell := results.find(event.scenario, OWN_DISKS, RAFTSQL)) is None:
             continue
@@ -398,7 +401,9 @@ def difficult(results: Results) -> str:
     def total(counts: Sequence[float]) -> str:
         return number(sum(counts)) if counts else "n/a"
 
-    systems, rows, measured = (LOGIN, POSTGRESQL), [], ([], [])
+    systems = (LOGIN, POSTGRESQL)
+    rows = []
+    measured = ([], [])
     for event in difficult_events.EVENTS:
         cells = [results.find(event.scenario, LOOPBACK, system) for system in systems]
         if any(cells):
@@ -453,7 +458,8 @@ def details(results: Results) -> str:
     sections = []
     for scenario, title in TITLES.items():
         if cells := _cells(results, scenario):
-            header, rows = ["System"], {cell.system: [cell.system] for cell in cells}
+            header = ["System"]
+            rows = {cell.system: [cell.system] for cell in cells}
             has_latency = scenario not in FAILOVERS
             for network in dict.fromkeys(cell.network for cell in cells):
                 header += [f"{network}: {cells[0].unit}", *["p50 / p99 (ms)"] * has_latency]

@@ -91,7 +91,8 @@ class Cell(msgspec.Struct, omit_defaults=True):
         ordered = [round(each * 1000, 4) for each in sorted(seconds)]
         self.samples = len(ordered)
         if ordered:
-            self.p50_ms, self.max_ms = ordered[self.samples // 2], ordered[-1]
+            self.p50_ms = ordered[self.samples // 2]
+            self.max_ms = ordered[-1]
         if self.samples >= MIN_SAMPLES_FOR_P99:
             self.p99_ms = ordered[math.ceil(self.samples * 0.99) - 1]
 

@@ -74,11 +74,15 @@ class Runner:
         seconds: float,
         turns: int,
     ) -> None:
-        self.systems, self.directory, self.seconds = systems, directory, seconds
+        self.systems = systems
+        self.directory = directory
+        self.seconds = seconds
         self.run = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         self.results = Results.load(output)
         self.results.runs[self.run] = conditions
-        self._networks, self._output, self._turns = networks, output, turns
+        self._networks = networks
+        self._output = output
+        self._turns = turns
         self._started = time.monotonic()
         self._pool = Pool()
         self._clusters: dict[type[Cluster], Cluster] = {}
@@ -186,7 +190,8 @@ class Runner:
             )
 
     def _take_turn(self, scenario: Scenario, system: System, tally: Tally) -> None:
-        workload, processes = scenario.workload, scenario.processes
+        workload = scenario.workload
+        processes = scenario.processes
         seconds = self.seconds * scenario.time_factor
         cluster = self.cluster(system)
         endpoint = cluster.endpoint()
@@ -218,7 +223,8 @@ class Runner:
 
 def wait_until_idle(seconds: float) -> None:
     """Wait for the previous system's background work, until less than half of a core is busy."""
-    deadline, interval = time.monotonic() + seconds, 0.04
+    deadline = time.monotonic() + seconds
+    interval = 0.04
     while time.monotonic() + interval < deadline:
         before = _idle_seconds()
         time.sleep(interval)

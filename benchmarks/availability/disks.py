@@ -26,7 +26,8 @@ from typing import NamedTuple
 
 from benchmarks.systems.base import output_of, wait_for
 
-BYTES_PER_SECOND, IOPS = 125_000_000, 3_000
+BYTES_PER_SECOND = 125_000_000
+IOPS = 3_000
 IMAGE_BYTES = 16 << 30
 CREDIT_SECONDS = 0.02
 """The time that a disk may make up for after its process was delayed."""
@@ -174,7 +175,9 @@ class _Opcode(IntEnum):
 
 
 _MAX_WRITE_BYTES = 1 << 20
-_BIG_WRITES, _MAX_PAGES, _DIRECT_IO = 1 << 5, 1 << 22, 1
+_BIG_WRITES = 1 << 5
+_MAX_PAGES = 1 << 22
+_DIRECT_IO = 1
 
 _FIXED_REPLIES = {
     _Opcode.INIT: struct.pack(
@@ -198,7 +201,8 @@ class _Server:
     """Serves one file, whose requests each take the time for their bytes or for one operation."""
 
     def __init__(self, fuse: int, state: _State) -> None:
-        self._fuse, self._state = fuse, state
+        self._fuse = fuse
+        self._state = state
         self._free_at = 0.0
 
     def run(self) -> None:
@@ -235,7 +239,8 @@ class _Server:
 
     def _delay(self, size: int) -> None:
         if (speed := self._state.speed) and self._state.has_power:
-            now, seconds = time.monotonic(), max(size / BYTES_PER_SECOND, 1 / IOPS) / speed
+            now = time.monotonic()
+            seconds = max(size / BYTES_PER_SECOND, 1 / IOPS) / speed
             self._free_at = max(self._free_at, now - CREDIT_SECONDS) + seconds
             if self._free_at - now > 0.001:  # A shorter sleep would take too long.
                 time.sleep(self._free_at - now)

@@ -200,7 +200,8 @@ def _back_up(site: Site) -> None:
 
 
 def _restore(site: Site) -> None:
-    path, url = site.cluster.directory / "backup.db", raftsql.url_of(*site.cluster.ports)
+    path = site.cluster.directory / "backup.db"
+    url = raftsql.url_of(*site.cluster.ports)
     if not path.exists():
         with site.preparing():
             _back_up(site)

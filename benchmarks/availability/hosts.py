@@ -17,7 +17,8 @@ from benchmarks.systems import raftsql
 from benchmarks.systems.base import output_of
 
 FIRST_GROUP = 60_000
-_CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWNET = 0x40000000
 
 
 def is_possible() -> bool:

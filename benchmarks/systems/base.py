@@ -38,7 +38,8 @@ def wait_for(
     attempt: Callable[[], T], what: str, seconds: float = TIMEOUT_SECONDS, interval: float = 0.02
 ) -> T:
     """Call a function until it returns a true value without raising, and return that value."""
-    deadline, problem = time.monotonic() + seconds, ""
+    deadline = time.monotonic() + seconds
+    problem = ""
     while time.monotonic() < deadline:
         try:
             if result := attempt():

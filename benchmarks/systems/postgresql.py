@@ -113,8 +113,13 @@ class Client(base.Client):
 
     def django_settings(self) -> dict[str, Any]:
         engine = "django.db.backends.postgresql"
-        return {"ENGINE": engine, "NAME": "postgres", "USER": "bench", "HOST": HOST,
-                "PORT": self._port}  # fmt: skip
+        return {
+            "ENGINE": engine,
+            "NAME": "postgres",
+            "USER": "bench",
+            "HOST": HOST,
+            "PORT": self._port,
+        }
 
     def sqlalchemy_url(self) -> str:
         return f"postgresql+psycopg://bench@{HOST}:{self._port}/postgres"

@@ -44,11 +44,14 @@ class Cluster(base.Cluster):
 
     def command(self, node: int) -> list[str]:
         return [
-            *PROGRAM, "serve", f"--data-dir={self.data(node)}",
+            *PROGRAM,
+            "serve",
+            f"--data-dir={self.data(node)}",
             f"--listen={HOST}:{self.ports[node]}",
             *([f"--join={HOST}:{self.ports[0]}"] if node else []),
-            *(["--learner"] if node in self._learners else []), *self._flags,
-        ]  # fmt: skip
+            *(["--learner"] if node in self._learners else []),
+            *self._flags,
+        ]
 
     def status(self, port: int) -> dict[str, Any]:
         return AdminClient(parse(url_of(port, user=self.admin))).call("Status", seconds=5.0)
@@ -94,7 +97,8 @@ class Client(base.Client):
     def __init__(
         self, endpoint: Endpoint, database: str = "", user: str = "", **options: Any
     ) -> None:
-        self._url, self._options = url_of(*endpoint.ports, user=user) + database, options
+        self._url = url_of(*endpoint.ports, user=user) + database
+        self._options = options
         self._leader_url = url_of(endpoint.ports[0], user=user) + database
         self.connection = raftsql.connect(self._url, autocommit=True, **options)
 

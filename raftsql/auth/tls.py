@@ -119,7 +119,8 @@ class Certificates:
         return self._warnings()
 
     def _warnings(self) -> list[str]:
-        now, warnings = datetime.now(UTC), []
+        now = datetime.now(UTC)
+        warnings = []
         if text := expiry_warning(self.expiry.certificate, now):
             warnings.append(f"the certificate in {self._certificate} {text}. Renew it ({_GUIDE})")
         if text := expiry_warning(self.expiry.authority, now):

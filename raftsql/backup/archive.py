@@ -447,7 +447,8 @@ class Archive:
             result = PointInTime(bases[-1].last, bases[-1].term, bases[-1].clock_ms, None)
         if not result.entry:
             raise ArchiveError(f"{self._begins()}, which is later than {format_time(at_ms)}")
-        following, term = result.entry + 1, result.term
+        following = result.entry + 1
+        term = result.term
         later = [p.first for p in self.segments if p.last >= following and p.term >= term]
         later += [b.last for b in self.bases if b.last >= following and b.term >= term]
         if later and min(later) > following:
@@ -467,10 +468,12 @@ class Archive:
         earlier = [segment for segment in self.segments if segment.clock_ms <= at_ms]
         if not earlier:
             return None
-        result, entries = earlier[-1], self.read(earlier[-1]).entries()
+        result = earlier[-1]
+        entries = self.read(earlier[-1]).entries()
         while len(entries) > 1 and not (clock_of(entries[-1]) or at_ms + 1) <= at_ms:
             entries.pop()
-        term, latest_ms = entries[-1].term, at_ms + MAX_CLOCK_REGRESSION_MS
+        term = entries[-1].term
+        latest_ms = at_ms + MAX_CLOCK_REGRESSION_MS
         for segment in reversed(self.chain(result)):
             # Time never goes backward within a term.
             if segment.term_before != term or not entries:
@@ -479,7 +482,8 @@ class Archive:
                 late = (at for at, clock_ms in enumerate(clocks) if at_ms < clock_ms <= latest_ms)
                 cut = next(late, None)
                 if cut is not None or not entries:
-                    result, entries = segment, candidates[:cut]
+                    result = segment
+                    entries = candidates[:cut]
             if entries and segment.clock_ms + MAX_CLOCK_REGRESSION_MS < at_ms:
                 break
         return (result, entries) if entries else None
@@ -599,7 +603,8 @@ class Archive:
             connection.execute("PRAGMA journal_mode = DELETE")
 
     def _apply(self, machine: StateMachine, segment: Segment, last: int) -> None:
-        content, applied = self.read(segment), machine.received
+        content = self.read(segment)
+        applied = machine.received
         terms = [content.before.term, *content.terms]
         if terms[applied.index - content.before.index] != applied.term:
             raise _UnusableBaseBackup(
@@ -660,7 +665,8 @@ def newest_writes(
     newest first. If `archive` has only the newest segments, the search continues with `older`.
     """
     result: list[LoggedWrite] = []
-    table, following = ascii_upper(table), 0
+    table = ascii_upper(table)
+    following = 0
     for segment in itertools.chain(reversed(archive.segments), older):
         if len(result) > last:
             break

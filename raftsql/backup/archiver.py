@@ -163,7 +163,8 @@ class Archiver:
     async def _send_log(self) -> None:
         if self._term != self._database.group.term:
             await self._resume()
-        started, is_full = time.time(), True
+        started = time.time()
+        is_full = True
         while is_full:
             try:
                 is_full = await self._threads.run(self._send_segment)
@@ -178,11 +179,13 @@ class Archiver:
                 self._start_chain()
             self._database.log.retain_after(self._end.index)
         if self._base >= self._start:
-            self._complete_index, self._complete_at = self._end.index, started
+            self._complete_index = self._end.index
+            self._complete_at = started
 
     async def _resume(self) -> None:
         """Find the end of the archive and its newest base backup by listing the destination."""
-        term, raft_log = self._database.group.term, self._database.log
+        term = self._database.group.term
+        raft_log = self._database.log
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._database.log.retain_after(raft_log.base_index)
         listing = await self._threads.run(self.list_archive)
@@ -204,7 +207,8 @@ class Archiver:
             self._end = known.end
             self._start = self._end.index if known.is_restored else chain[0].first - 1
         elif bases:
-            self._end, self._start = bases[-1].end, bases[-1].last
+            self._end = bases[-1].end
+            self._start = bases[-1].last
         else:
             self._start_chain()
         usable = [b for b in own_bases if b.last >= self._start and b.profile == self._profile]
@@ -248,7 +252,8 @@ class Archiver:
                 with path.open("rb") as source:
                     encrypt(source, encrypted, self._recipients)
                 encrypted.flush()
-                path, extension = Path(encrypted.name), extension + ENCRYPTED_EXTENSION
+                path = Path(encrypted.name)
+                extension = extension + ENCRYPTED_EXTENSION
             name = self.key.signed_name(description, self._profile, path, extension)
             self._destination.put(path, posixpath.join(directory, name))
 
@@ -316,7 +321,8 @@ class Archiver:
             self._has_new_base = False
 
     async def _upload_base(self) -> None:
-        started_bytes, started_ms = self._since_bytes, int(time.time() * 1000)
+        started_bytes = self._since_bytes
+        started_ms = int(time.time() * 1000)
         async with self._backups.temporary_copy() as (path, last):
             if corruption := await self._threads.run(find_file_corruption, path):
                 raise BackupError(f"this node's database is corrupted: {corruption}")
@@ -328,7 +334,9 @@ class Archiver:
             # A database has no timestamp until its first write.
             description = describe_base(self._cluster, end, clock_ms or started_ms)
             await self._threads.run(self._upload, path, description, ".base")
-        self._base, self._base_at, self._base_bytes = last, time.time(), size
+        self._base = last
+        self._base_at = time.time()
+        self._base_bytes = size
         self._since_bytes -= started_bytes
         log.info("archived a base backup at entry %d", last)
 

@@ -100,10 +100,12 @@ def point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> N
     """Add the flags that select a point in time in an archive."""
     point = parser.add_mutually_exclusive_group(required=required)
     point.add_argument(
-        "--at", type=parse_time, metavar="TIME",
+        "--at",
+        type=parse_time,
+        metavar="TIME",
         help="Restore all writes up to and including this time: 'now', or a UTC time such as "
         "'2026-05-01 09:30:00'",
-    )  # fmt: skip
+    )
     point.add_argument(
         "--entry", type=int, metavar="N", help="Restore the state immediately after log entry N"
     )
@@ -112,23 +114,28 @@ def point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> N
 
 def archive_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--from", dest="source", metavar="ARCHIVE",
+        "--from",
+        dest="source",
+        metavar="ARCHIVE",
         help="Directory or object store URL of the archive (default: the leader's archive_to)",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--cluster", metavar="ID", help="Cluster whose files to read, if the archive has several"
     )
     identity_flag(parser)
     authentication = parser.add_mutually_exclusive_group()
     authentication.add_argument(
-        "--archive-key-file", default=os.environ.get("RAFTSQL_ARCHIVE_KEY_FILE"), metavar="FILE",
+        "--archive-key-file",
+        default=os.environ.get("RAFTSQL_ARCHIVE_KEY_FILE"),
+        metavar="FILE",
         help="File with the key that authenticates the archive (default: "
         "$RAFTSQL_ARCHIVE_KEY_FILE)",
-    )  # fmt: skip
+    )
     authentication.add_argument(
-        "--skip-authentication", action="store_true",
+        "--skip-authentication",
+        action="store_true",
         help="Read the archive without its key, and therefore accept forged files",
-    )  # fmt: skip
+    )
 
 
 def parse_time(text: str) -> int:
@@ -284,7 +291,8 @@ def wait_until_archived(admin: AdminClient, at_ms: int) -> None:
     deadline = time.monotonic() + ARCHIVE_WAIT_SECONDS
     with Progress() as progress:
         while True:
-            asked_at, leader = time.time(), admin.leader()
+            asked_at = time.time()
+            leader = admin.leader()
             if not (archive := leader["archive"]):
                 return
             complete_at = asked_at - archive["age_seconds"] - 0.5  # The age is rounded.

@@ -76,7 +76,8 @@ def _create_ca(options: argparse.Namespace) -> None:
 
 
 def _create_node(options: argparse.Namespace) -> None:
-    authority, host = _read_authority(options.dir), options.host[0]
+    authority = _read_authority(options.dir)
+    host = options.host[0]
     directory = options.dir / host
     if directory.exists():
         raise CommandError(
@@ -95,7 +96,8 @@ def _create_node(options: argparse.Namespace) -> None:
 
 
 def _renew(options: argparse.Namespace) -> None:
-    authority, path = _read_authority(options.dir), options.dir / options.host / "node.crt"
+    authority = _read_authority(options.dir)
+    path = options.dir / options.host / "node.crt"
     if not path.exists():
         raise CommandError(
             f"certificate not found: {path}. Create it with `raftsql cert create-node`"

@@ -115,7 +115,9 @@ def check_databases(view: Status, statuses: Mapping[int, Status]) -> list[Databa
             if (writes := r["blocked_writes"])
         ]
         problems += [f"has {text}" for text in blocked]
-        name, leader, size_bytes = listed["name"], newest["leader"], newest["size_bytes"]
+        name = listed["name"]
+        leader = newest["leader"]
+        size_bytes = newest["size_bytes"]
         databases.append(DatabaseHealth(name, leader, size_bytes, problems, bool(blocked)))
     return databases
 

@@ -138,7 +138,8 @@ class Directory(NamedTuple):
         return contents
 
     def _read_manifest(self) -> Manifest:
-        directory, destination = self.location.rstrip("/"), files.destination(self.location)
+        directory = self.location.rstrip("/")
+        destination = files.destination(self.location)
         if isinstance(destination, files.Directory) and not destination.path.is_dir():
             raise CommandError(
                 f"no such directory: {directory}; to restore one file, omit --all and --only"
@@ -158,7 +159,8 @@ class Directory(NamedTuple):
         with local_path(location) as path:
             data = path.read_bytes()
         if name.endswith(ENCRYPTED_EXTENSION):  # Decrypted in memory, because it contains secrets.
-            plaintext, identities = BytesIO(), encryption.read_identities(self.identity_files)
+            plaintext = BytesIO()
+            identities = encryption.read_identities(self.identity_files)
             encryption.decrypt(BytesIO(data), plaintext, identities, location)
             data = plaintext.getvalue()
         return manifest.decode_manifest(data, location)
@@ -227,7 +229,8 @@ class ClusterArchive(NamedTuple):
 
     def _wait_if_own(self, main: AdminClient) -> None:
         """If this cluster writes the chosen files, wait until it has archived the chosen time."""
-        own, location = main.leader()["cluster"], self.choice.location
+        own = main.leader()["cluster"]
+        location = self.choice.location
         clusters = [own] if location is None else list_clusters(location)
         if ([self.choice.cluster] if self.choice.cluster else clusters) != [own]:
             return
@@ -307,7 +310,8 @@ def _decrypt_users(access: Access, opened: OpenArchive) -> list[SavedUser]:
             "the passwords can't be decrypted without the archive key; pass --archive-key-file."
             " If the key is lost, restore each database without --all, and add its users again"
         )
-    keys, saved = opened.archive.password_keys(opened.cluster, opened.key), []
+    keys = opened.archive.password_keys(opened.cluster, opened.key)
+    saved = []
     for user in users:
         try:
             verifier = secret.decrypt_with(keys, user.secret, user.name)

@@ -195,9 +195,16 @@ class FileTransfer:
         if response.problem:
             return None
         return RepairStatus(
-            node, response.applied, Health(response.health), response.unchecked, response.kept,
-            response.committed, response.reason, response.statement, list(response.discarded),
-        )  # fmt: skip
+            node,
+            response.applied,
+            Health(response.health),
+            response.unchecked,
+            response.kept,
+            response.committed,
+            response.reason,
+            response.statement,
+            list(response.discarded),
+        )
 
     async def vacuum(
         self, node: NodeId, index: int, term: int, *, start: bool
@@ -436,7 +443,8 @@ class FileTransfer:
 
         The Raft core then decides whether to install the snapshot.
         """
-        snapshot, leader = _decode(request.snapshot), request.hello
+        snapshot = _decode(request.snapshot)
+        leader = request.hello
         self._database.snapshots.check_needed(snapshot, request.term)
         if self._installing is not None:
             term, earlier = self._installing
@@ -457,8 +465,10 @@ class FileTransfer:
         return wire.TaskResponse(accepted=True)
 
     async def Fetch(self, request: wire.FetchRequest) -> AsyncIterator[wire.FetchPart]:
-        file, offset = Restore(request.digest, request.size_bytes), request.offset
-        files, bandwidth = self._database.files, self._bandwidth
+        file = Restore(request.digest, request.size_bytes)
+        offset = request.offset
+        files = self._database.files
+        bandwidth = self._bandwidth
         while offset < file.size_bytes:
             data = await files.read_part(file, offset, bandwidth.chunk_bytes, request.hello.node)
             await asyncio.sleep(bandwidth.wait(len(data), asyncio.get_running_loop().time()))
@@ -493,14 +503,17 @@ class FileTransfer:
         snapshots.resume(peer)
 
     async def _deliver(self, peer: NodeId, snapshot: RaftSnapshot) -> None:
-        group, index = self._database.group, snapshot.meta.last.index
+        group = self._database.group
+        index = snapshot.meta.last.index
         member = group.membership.members.get(peer)
         if member is None or not group.leads:
             raise FileMissing("the follower was removed, or this node is no longer the leader")
         log.info(
             "sending a snapshot at index %d (%d bytes) to node %d",
-            index, snapshot.file.size_bytes, peer,
-        )  # fmt: skip
+            index,
+            snapshot.file.size_bytes,
+            peer,
+        )
         if problem := await self.install(peer, member.address, snapshot, term=group.term):
             raise FileMissing(problem)
         log.info("node %d received the snapshot at index %d", peer, index)

@@ -117,7 +117,8 @@ class PeerLinks:
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Queue messages in order. Messages to unknown nodes are dropped."""
-        message, encoded = None, b""
+        message = None
+        encoded = b""
         for envelope in envelopes:
             link = self._links.get(envelope.target)
             if link is None:
@@ -202,7 +203,9 @@ class PeerLink:
 
     def _next_batch(self) -> bytes:
         """Remove the oldest messages from the queue, and return them as one `RaftBatch`."""
-        waiting, parts, size = self._waiting, list[bytes](), 0
+        waiting = self._waiting
+        parts = list[bytes]()
+        size = 0
         while waiting and (not parts or size + len(waiting[0][0]) <= MAX_BATCH_BYTES):
             parts.append(waiting.popleft()[0])
             size += len(parts[-1])
@@ -215,7 +218,8 @@ class PeerLink:
         `max_count` is the count limit. The newest message is always kept. Vote messages are also
         kept, up to `max_count`, because losing them would delay an election.
         """
-        waiting, kept = self._waiting, deque[tuple[bytes, Message]]()
+        waiting = self._waiting
+        kept = deque[tuple[bytes, Message]]()
         count, size = len(waiting), self._waiting_bytes
         newest = waiting[-1]
         for item in waiting:
@@ -228,7 +232,8 @@ class PeerLink:
             count, size = count - 1, size - len(encoded)
             if isinstance(message, Append):
                 self._lost()
-        self._waiting, self._waiting_bytes = kept, size
+        self._waiting = kept
+        self._waiting_bytes = size
 
     def _lost(self) -> None:
         """Schedule a report of lost messages to the Raft core. Several losses share one report."""
@@ -290,7 +295,8 @@ class PeerLink:
 
         Return the number of seconds for which the stream was open.
         """
-        address, dialer = self.member.address, self._me.dialer
+        address = self.member.address
+        dialer = self._me.dialer
         self._has_moved.clear()
         result = await dialer.probe(address)
         if result is Probe.REFUSED:
@@ -323,7 +329,8 @@ class PeerLink:
     async def _send_until_closed(self, stream: RaftStream) -> None:
         """Send messages until the stream breaks, the peer closes it or the peer's address
         changes."""
-        self._is_open, self._last_rejection = True, ""
+        self._is_open = True
+        self._last_rejection = ""
         writing = self._loop.create_task(self._write(stream))
         reading = self._loop.create_task(stream.read())
         moving = self._loop.create_task(self._has_moved.wait())

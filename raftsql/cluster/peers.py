@@ -145,8 +145,9 @@ class Peers:
         if change.role is RoleName.REMOVED:
             log.warning(
                 "node %d was removed from the cluster and no longer serves requests. Its ID cannot"
-                " be reused", self._me.node,
-            )  # fmt: skip
+                " be reused",
+                self._me.node,
+            )
 
     def membership_changed(self) -> None:
         """Write membership changes to the node's log output.
@@ -172,7 +173,8 @@ class Peers:
             return
         # The other nodes may be stopping too. Give up once no quorum is left.
         quorum_lost = self._jobs.spawn(wait_until_no_quorum(group, self._me.dialer))
-        now, term = asyncio.get_running_loop().time, 0
+        now = asyncio.get_running_loop().time
+        term = 0
         deadline = now() + MAX_HAND_OVER_SECONDS
         # This node may lose leadership and win it again, because no other node can serve yet.
         while group.leads and group.term != term:
@@ -194,7 +196,8 @@ class Peers:
         The connection to a removed node stays open until the removal is committed, so that the
         leader can notify the removed node.
         """
-        newest, committed = self._group.membership, self._group.committed_membership.members
+        newest = self._group.membership
+        committed = self._group.committed_membership.members
         for node in [*newest.members, *newest.removed]:
             self._unlisted.pop(node, None)
         moved = {
@@ -228,7 +231,8 @@ class Peers:
         False if this node is otherwise missing from the membership, because the other members may
         have an outdated address.
         """
-        me, newest = self._me, self._group.membership
+        me = self._me
+        newest = self._group.membership
         known = newest.members.get(me.node)
         if known is None:
             return me.node in newest.removed
@@ -236,11 +240,15 @@ class Peers:
 
     async def _report_address(self) -> None:
         """Report this node's new address or priority, and retry until the membership is updated."""
-        me, settings = self._me, self._settings
+        me = self._me
+        settings = self._settings
         request_join = partial(
-            join, me=me, seconds=REPORT_SECONDS,
-            learner=settings.learner, priority=settings.priority,
-        )  # fmt: skip
+            join,
+            me=me,
+            seconds=REPORT_SECONDS,
+            learner=settings.learner,
+            priority=settings.priority,
+        )
         while not self._is_listed():
             await self._find_others()
             for address in [*self.other_addresses(), *settings.join]:
@@ -314,7 +322,8 @@ class Peers:
         if not (self._is_started and self._group.leads):
             leader = self._leader_address()
             return wire.JoinResponse(leader=leader, retry=True, reason="" if leader else NO_LEADER)
-        hello, cluster = request.hello, self._me.cluster
+        hello = request.hello
+        cluster = self._me.cluster
         if hello.cluster not in (0, cluster):
             reason = f"the node belongs to cluster {hello.cluster:x}, not to cluster {cluster:x}"
             return wire.JoinResponse(reason=reason)
@@ -331,7 +340,8 @@ class Peers:
 
     async def _add(self, request: wire.JoinRequest) -> wire.JoinResponse:
         """Add a node whose data directory doesn't belong to a member."""
-        hello, membership = request.hello, self._group.committed_membership
+        hello = request.hello
+        membership = self._group.committed_membership
         for node, member in membership.members.items():
             # Otherwise the lost node would remain a member and count toward the quorum size.
             if member.address == hello.address and node != hello.node:
@@ -342,9 +352,12 @@ class Peers:
                 )
         node = hello.node or max([*membership.members, *membership.removed], default=0) + 1
         change = AddMember(
-            node, hello.address, hello.identity,
-            promote=not request.learner, priority=request.priority,
-        )  # fmt: skip
+            node,
+            hello.address,
+            hello.identity,
+            promote=not request.learner,
+            priority=request.priority,
+        )
         return await self._change(change)
 
     async def _change(self, change: AddMember | UpdateMember) -> wire.JoinResponse:

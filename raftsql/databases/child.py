@@ -199,7 +199,9 @@ class ChildServer(NodeServer):
         await self._pace.pause()
 
     def _report(self) -> Report:
-        status, own_host, plan = self.status(), self._start.host, self._main.state.plan
+        status = self.status()
+        own_host = self._start.host
+        plan = self._main.state.plan
         summary = control.summarize(self._start.entry.name, status)
         summary.id = self._start.entry.id
         if self.database is None:

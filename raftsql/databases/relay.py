@@ -66,7 +66,8 @@ class Relay:
 
         Raises HttpError, OutcomeUnknown or QuotaExceeded if there is no response.
         """
-        name, connection = self._child.entry.name, connection_of(self._scope)
+        name = self._child.entry.name
+        connection = connection_of(self._scope)
         with self._cleanup, suppress(OSError):
             channel = self._cleanup.enter_context(closing(await Channel.open(self._connect())))
             channel.send({**self._scope, "state": {}})

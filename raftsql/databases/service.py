@@ -194,7 +194,8 @@ class CatalogService(LeaderService):
         reports: dict[NodeId, dict[str, admin_pb2.DatabaseSummary]] = {}
 
         async def ask(node: NodeId, address: str) -> None:
-            reports[node], request = {}, admin_pb2.StatusRequest()
+            reports[node] = {}
+            request = admin_pb2.StatusRequest()
             with suppress(Unreachable):
                 status = await self._dialer.call(
                     address, "Status", request, CHECK_SECONDS, AdminStub
@@ -239,7 +240,8 @@ class CatalogService(LeaderService):
                 await change_catalog(self.running, partial(Catalog.drop, entry=entry))
 
     async def _create(self, name: str, source: str) -> str:
-        main, database_id = self.running, f"{secrets.randbits(63) | 1:016x}"
+        main = self.running
+        database_id = f"{secrets.randbits(63) | 1:016x}"
         await self._current_catalog()
         await self._drop_abandoned()
         size_bytes = await self._check_space(source)
@@ -285,7 +287,8 @@ class CatalogService(LeaderService):
 
     async def _available_bytes(self) -> dict[NodeId, int]:
         """Return the free disk space above the reserve, for each host that responds."""
-        available, request = {}, wire.ReadSpaceRequest()
+        available = {}
+        request = wire.ReadSpaceRequest()
         for node, address in self._responsive_hosts().items():
             with suppress(Unreachable):
                 space = await self._dialer.call(
@@ -304,7 +307,8 @@ class CatalogService(LeaderService):
 
     def _responsive_hosts(self) -> dict[NodeId, str]:
         group = self.running.group
-        silent, members = group.silent_peers(election_timeouts=2), group.membership.members
+        silent = group.silent_peers(election_timeouts=2)
+        members = group.membership.members
         return {node: member.address for node, member in members.items() if node not in silent}
 
     async def _wait_until_complete(self, child: Child, size_bytes: int) -> None:

@@ -123,7 +123,8 @@ class Child:
         if self._report is None:
             return Report(DatabaseSummary(self.entry.name, self.entry.id, self._problem))
         if time.monotonic() - self._reported_at > SILENT_SECONDS:
-            summary, problem = self._report.summary, "the process is not responding"
+            summary = self._report.summary
+            problem = "the process is not responding"
             return Report(msgspec.structs.replace(summary, problem=problem, ready=False))
         return self._report
 
@@ -194,7 +195,8 @@ class Child:
                 code = await self._run_once(founding)
                 self._problem = f"the process exited with code {code}; see the node's log"
             except (OSError, msgspec.DecodeError) as error:
-                code, self._problem = 1, f"cannot run the process: {error}"
+                code = 1
+                self._problem = f"cannot run the process: {error}"
             self.exits += 1
             await asyncio.to_thread(remove_leaked_directories)
             if self._stopping.is_set():
@@ -223,9 +225,15 @@ class Child:
             tunnels.setblocking(False)
             channel = stack.enter_context(closing(await Channel.open(ours.dup())))
             start = control.Start(
-                self.entry, self._host, self._settings, self.state, founding,
-                theirs.fileno(), inbox.fileno(), self._ledger_descriptor,
-            )  # fmt: skip
+                self.entry,
+                self._host,
+                self._settings,
+                self.state,
+                founding,
+                theirs.fileno(),
+                inbox.fileno(),
+                self._ledger_descriptor,
+            )
             with theirs, inbox:
                 popen = await asyncio.to_thread(_spawn, start)
             self._process = _Process(popen, channel, tunnels)
@@ -246,15 +254,19 @@ class Child:
         try:
             async for message in channel.receive(Report | Response):
                 if isinstance(message, Report):
-                    self._report, self._reported_at = message, time.monotonic()
+                    self._report = message
+                    self._reported_at = time.monotonic()
                     if message.summary.ready:
-                        self._hangs, self._copies_until = 0, 0.0
+                        self._hangs = 0
+                        self._copies_until = 0.0
                     elif message.is_copying:
                         self._copies_until = self._reported_at + START_SECONDS
                 else:
                     self._resolve(message)
         finally:
-            self._process, self._report, self._problem = None, None, "the process has exited"
+            self._process = None
+            self._report = None
+            self._problem = "the process has exited"
             for number in self._responses:
                 self._resolve(Response(number, error=self._problem))
 
@@ -277,8 +289,9 @@ class Child:
             seconds = seconds + 1 if self._reported_at == reported_at else 0
         log.error(
             "database %s: the process has not responded for %d s, and is being restarted",
-            self.entry.name, seconds,
-        )  # fmt: skip
+            self.entry.name,
+            seconds,
+        )
         self._hangs += 1
         popen.kill()
 
@@ -456,7 +469,8 @@ class Supervisor:
             await asyncio.wait(self._deletions, timeout=STOP_SECONDS)
 
     def _start(self, entry: Entry, founding: Founding | None) -> Child:
-        host, state = self._main.group.node_id, self._state_for(entry)
+        host = self._main.group.node_id
+        state = self._state_for(entry)
         child = Child(
             entry, host, self._settings, state, founding, self._ledger.fileno(), self._jobs
         )

@@ -248,7 +248,8 @@ class StateMachine(Writer):
 
     def _keep_data(self, entry: Entry, node: NodeId) -> bytes:
         """Apply a KEEP_DATA entry, or raise `Diverged` if it has chosen another node's data."""
-        header, chosen = header_of(entry.payload), decode_number(entry.payload[HEADER_BYTES:])
+        header = header_of(entry.payload)
+        chosen = decode_number(entry.payload[HEADER_BYTES:])
         if chosen != node and self._compares(entry):
             raise Diverged(f"an operator has chosen to keep the data of node {chosen}")
         self.begin()
@@ -267,7 +268,8 @@ class StateMachine(Writer):
         On the node whose data an operator has chosen to keep, a write that fails is discarded.
         That includes a failure at COMMIT, which would otherwise make a repair impossible.
         """
-        header, compare = header_of(entry.payload), self._compares(entry)
+        header = header_of(entry.payload)
+        compare = self._compares(entry)
         try:
             result = replay(self, entry.index, header, body, staged=staged, compare_rows=compare)
             self.interrupter.kept_memory.measure()
@@ -306,7 +308,8 @@ class StateMachine(Writer):
     def _apply_chunked_write(self, entry: Entry) -> bytes:
         """Apply the staged statements in one SQLite transaction, and return the packed result."""
         self._check_next(entry)
-        staged, body = self._staged, decode_chunked_write(memoryview(entry.payload)[HEADER_BYTES:])
+        staged = self._staged
+        body = decode_chunked_write(memoryview(entry.payload)[HEADER_BYTES:])
         if staged is None or staged.size != body.size_bytes:
             raise StateMachineStopped(f"entry {entry.index} does not match the chunks before it")
         self._staged = None
@@ -392,7 +395,8 @@ class StateMachine(Writer):
 
     def _change_state(self, entry: Entry, header: Header) -> bytes:
         """Apply a command that changes sessions, users, the change feed or cluster-wide state."""
-        sessions, body = self.sessions, memoryview(entry.payload)[HEADER_BYTES:]
+        sessions = self.sessions
+        body = memoryview(entry.payload)[HEADER_BYTES:]
         match CommandKind(header.kind):
             case CommandKind.OPEN_SESSION:
                 return sessions.open(decode_open_session(body), entry.index)

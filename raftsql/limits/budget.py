@@ -167,7 +167,8 @@ class Budget:
         if self._is_scheduled:
             return
         self._is_scheduled = True
-        loop, pause = asyncio.get_running_loop(), self._paid_until - monotonic()
+        loop = asyncio.get_running_loop()
+        pause = self._paid_until - monotonic()
         if pause > 0:
             loop.call_later(max(pause, 0.001), self._run_slot)  # uvloop rounds to milliseconds.
         else:
@@ -185,7 +186,8 @@ class Budget:
         self._used_seconds = source.used_seconds = max(source.used_seconds, self._used_seconds)
         # A slot often only wakes a task, which then does the work. Callbacks run in order, so the
         # callbacks that the slot schedules run between these two, and are charged too.
-        loop, resumed = asyncio.get_running_loop(), list[float]()
+        loop = asyncio.get_running_loop()
+        resumed = list[float]()
         loop.call_soon(lambda: resumed.append(thread_time()))
         try:
             self._serve(source)

@@ -273,7 +273,8 @@ class Node:
         """Process a message from another node."""
         if now > self.now:
             self.now = now
-        source, message = envelope.source, envelope.message
+        source = envelope.source
+        message = envelope.message
         if envelope.cluster != self.config.cluster or envelope.target != self.id:
             return
         if source in (NO_NODE, self.id):
@@ -367,7 +368,8 @@ class Node:
         """
         disk = self.disk
         disk.save_ms = disk.last_ms = duration_ms
-        disk.saved_at, disk.is_hung = self.now, False
+        disk.saved_at = self.now
+        disk.is_hung = False
         stored = self.saves.finish(number)
         if stored > self.log.stored:
             self.log.stored = stored
@@ -430,7 +432,8 @@ class Node:
         `impairment` is the caller's reason why the node can't serve, if any. The core adds its own
         measurements. `lacks_room` means that the node has little room left for entries.
         """
-        self._reported, self.lacks_room = impairment, lacks_room
+        self._reported = impairment
+        self.lacks_room = lacks_room
         self.is_stuck = impairment is Impairment.STUCK
 
     def allow_campaign(self) -> None:
@@ -444,8 +447,11 @@ class Node:
         node tests its disk with probes.
         """
         self.now = now = max(self.now, now)
-        config, disk, saves = self.config, self.disk, self.saves
-        others_ms, was_late = self.role.others_disk_ms, self._lag.is_behind or disk.is_slow
+        config = self.config
+        disk = self.disk
+        saves = self.saves
+        others_ms = self.role.others_disk_ms
+        was_late = self._lag.is_behind or disk.is_slow
         if self._lag.has_begun or self.leader != NO_NODE:  # Only a leader knows what is due.
             self._lag.check(now, applied=self.log.applied, due=self.role.due_index)
         disk.check(now, saving_ms=saves.age_ms(now), others_ms=others_ms, work=work)
@@ -466,7 +472,8 @@ class Node:
         While too many entries are unapplied, a leader drops proposals. A follower instead evicts
         its stored entries from memory and reads them back from disk later.
         """
-        log, config = self.log, self.config
+        log = self.log
+        config = self.config
         log.trim_tail(max_bytes=config.max_tail_bytes, max_entries=config.max_tail_entries)
         self.has_apply_backlog = log.exceeds(
             max_bytes=config.max_unapplied_bytes + config.max_tail_bytes,
@@ -550,7 +557,8 @@ class Node:
             return NOTHING
         self.role.flush()
         messages, self.queue.ready = self.queue.ready, []
-        log, saves = self.log, self.saves
+        log = self.log
+        saves = self.saves
         save = install = None
         is_unsaved = saves.pending_save > saves.issued
         if is_unsaved and take_save and self.now >= self.batch_until:
@@ -564,7 +572,9 @@ class Node:
         committed: Sequence[Entry] = ()
         if take_committed and upto > self.applying_index:
             committed = self._take_committed(upto)
-        reads, rejected, snapshots = self._reads, self._reads_rejected, self.snapshots_needed
+        reads = self._reads
+        rejected = self._reads_rejected
+        snapshots = self.snapshots_needed
         if reads:
             self._reads = []
         if rejected:
@@ -626,13 +636,15 @@ class Node:
         self.tick_at = self.role.wake_at()
 
     def set_leader(self, leader: NodeId) -> None:
-        self.leader, self.batch_until = leader, self.now
+        self.leader = leader
+        self.batch_until = self.now
         self.has_ready = self._role_is_new = True
 
     def _set_state(self, term: int, vote: NodeId) -> None:
         """Set the term and vote. Messages that depend on them are held until the next save."""
         assert (term, bool(vote)) >= (self.term, bool(self.vote)), "a vote cannot be withdrawn"
-        self.term, self.vote = term, vote
+        self.term = term
+        self.vote = vote
         self.saves.state_changed()
         self.has_ready = self._role_is_new = True
 

@@ -131,5 +131,6 @@ class Applier:
             log.warning(
                 "applying the log up to entry %d has taken more than %g s; later writes, and reads"
                 " that need the latest data, are delayed until it finishes",
-                running.last_index, LONG_APPLY_SECONDS,
-            )  # fmt: skip
+                running.last_index,
+                LONG_APPLY_SECONDS,
+            )

@@ -131,7 +131,10 @@ class Database:
         """Wrap a replica. Code outside this package calls `open` instead."""
         self._loop = loop
         self._replica = replica = loop.replica
-        node, stores, installer, wake = loop.node, loop.stores, loop.installer, loop.wake
+        node = loop.node
+        stores = loop.stores
+        installer = loop.installer
+        wake = loop.wake
         proposals = self._proposals = Proposals(replica, wake)
         self._local_reads: LocalReads | None = None
         self.jobs = loop.jobs
@@ -275,7 +278,8 @@ class Database:
 
     def should_forward_watch(self, since: str | None) -> bool:
         """Return whether the leader should serve a poll that starts after position `since`."""
-        replica, watches = self._replica, self._loop.watches
+        replica = self._replica
+        watches = self._loop.watches
         return replica.defers_to_leader or (not replica.leads and watches.needs_leader(since))
 
     def disk_rejection(self) -> Failed | None:
@@ -326,7 +330,8 @@ class Database:
             with suppress(RequestError):
                 await self.catch_up(seconds)
             return
-        reads, called_ms = self._replica.reads, self.now_ms()
+        reads = self._replica.reads
+        called_ms = self.now_ms()
 
         def has_read_log() -> bool:
             requested_ms, index = reads.last_grant

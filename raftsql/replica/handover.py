@@ -78,8 +78,12 @@ class Handover:
             raise ProposalDropped(DropReason.NOT_LEADER, node.leader)
         if target != NO_NODE and not node.membership.is_voter(target):
             raise ProposalDropped(DropReason.NOT_A_VOTER, node.id)
-        self._node, self._scheduler, self._target = node, scheduler, target
-        self._limit_ms, self._give_up, self._done = limit_ms, give_up, done
+        self._node = node
+        self._scheduler = scheduler
+        self._target = target
+        self._limit_ms = limit_ms
+        self._give_up = give_up
+        self._done = done
         self._election_ms = 3 * node.config.election_timeout_ms
         self.phase = Phase.QUEUED
         self.deadline_ms = limit_ms
@@ -106,7 +110,8 @@ class Handover:
             self._enter(Phase.DONE, self._node.now)
 
     def _next_phase(self, is_late: bool, now_ms: int) -> Phase | None:
-        node, transactions = self._node, self._scheduler.transactions.keys()
+        node = self._node
+        transactions = self._scheduler.transactions.keys()
         gives_up = self._give_up()
         is_over = gives_up or node.leader != node.id
         retry = Phase.ELECTING if is_over or now_ms >= self._limit_ms else Phase.FINDING
@@ -137,17 +142,20 @@ class Handover:
                 assert_never(self.phase)
 
     def _enter(self, phase: Phase, now_ms: int) -> None:
-        node, config = self._node, self._node.config
+        node = self._node
+        config = self._node.config
         if self.phase in _CLOSED_PHASES and phase not in _CLOSED_PHASES:
             self._scheduler.reopen()
-        self.phase, duration_ms = phase, self._election_ms
+        self.phase = phase
+        duration_ms = self._election_ms
         match phase:
             case Phase.FINDING:
                 self._committed = node.log.committed
                 duration_ms = config.max_lag_ms + 2 * config.heartbeat_interval_ms
             case Phase.GRACE:
                 self._obstacle = f"node {self.successor} did not take over in time"
-                self._earlier, duration_ms = set(self._scheduler.transactions), GRACE_MS
+                self._earlier = set(self._scheduler.transactions)
+                duration_ms = GRACE_MS
                 if self._earlier:
                     self._wait_for("open transactions")
             case Phase.DRAINING:
@@ -174,7 +182,9 @@ class Handover:
 
     def _may_find_successor(self) -> bool:
         """Record why no voter can take over, and return whether waiting makes sense."""
-        node, reasons, may_recover = self._node, [], False
+        node = self._node
+        reasons = []
+        may_recover = False
         for peer, status in sorted(node.status().peers.items()):
             if not node.membership.is_voter(peer) or self._target not in (NO_NODE, peer):
                 continue

@@ -125,7 +125,8 @@ class ReplicaLoop:
         self.seed = partial(seeds.getrandbits, 64)
 
         self.replica: Replica = Replica(node, self)
-        replica, slices = self.replica, TimeSlices()
+        replica = self.replica
+        slices = TimeSlices()
         disk_space = self.disk_space = DiskSpace(stores.database, node, replica.condition)
         self.watch_disk = disk_space.watch
         self.read_executor = ReadExecutor(
@@ -216,7 +217,9 @@ class ReplicaLoop:
             return True
         if source in self.node.committed_membership.removed:
             return False
-        node, cluster, now = self.node, self.config.cluster, _clock_ns() // 1_000_000
+        node = self.node
+        cluster = self.config.cluster
+        now = _clock_ns() // 1_000_000
         try:
             for message in messages:
                 node.step(Envelope(cluster, source, node.id, message), now)
@@ -268,7 +271,8 @@ class ReplicaLoop:
                     log.exception("an end-of-turn callback failed")
 
     def _advance(self) -> None:
-        node, now = self.node, _clock_ns() // 1_000_000
+        node = self.node
+        now = _clock_ns() // 1_000_000
         try:
             node.tick(now)
             self.replica.advance()
@@ -377,8 +381,9 @@ class ReplicaLoop:
         if is_sick and not self._disk_was_sick:
             log.warning(
                 "the disk has taken %d ms for a save, so this node can't serve. If it is the"
-                " leader, it hands over as soon as another voter can serve", self.node.disk.save_ms,
-            )  # fmt: skip
+                " leader, it hands over as soon as another voter can serve",
+                self.node.disk.save_ms,
+            )
         elif self._disk_was_sick and not is_sick:
             log.warning("the disk has recovered")
         self._disk_was_sick = is_sick

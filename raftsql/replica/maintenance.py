@@ -30,7 +30,8 @@ class WriteSessionExpiry:
 
     def check(self, now_ms: int) -> None:
         if not self._replica.leads:
-            self._since_ms, self._is_pending = None, False
+            self._since_ms = None
+            self._is_pending = False
         elif self._since_ms is None:
             self._propose(passed_ms=0)
         elif not self._is_pending and now_ms - self._since_ms > EXPIRY_INTERVAL_MS:
@@ -41,9 +42,11 @@ class WriteSessionExpiry:
         self._since_ms = self._replica.node.now
 
     def _propose(self, *, passed_ms: int) -> None:
-        self._since_ms, self._is_pending = self._replica.node.now, True
+        self._since_ms = self._replica.node.now
+        self._is_pending = True
         reply = CommandReply(self._finished, self._finished)
         self._replica.write(Write(CommandKind.EXPIRE_SESSIONS, encode(passed_ms), reply))
 
     def _finished(self, *_: object) -> None:
-        self._since_ms, self._is_pending = self._replica.node.now, False
+        self._since_ms = self._replica.node.now
+        self._is_pending = False

@@ -281,7 +281,8 @@ class Replica:
             else:
                 self.io.send_snapshot(peer)
         if entries := ready.committed:
-            self._applying, self._applied_at = True, self.node.now
+            self._applying = True
+            self._applied_at = self.node.now
             if (results := self.io.apply(entries)) is not None:
                 self.applied(entries, results)
         if ready.reads:
@@ -374,7 +375,8 @@ class Replica:
         was_leader = self.leads
         is_new_term = self.leads_term != change.term
         is_deposed = self.leads_term != self.node.handed_over_term
-        self.known_leader, self.leads_term = change.leader, change.term
+        self.known_leader = change.leader
+        self.leads_term = change.term
         self.leads = change.leader == self.node.id
         self.proposer.term = change.term if self.leads else 0
         if was_leader and (is_new_term or not self.leads):
@@ -423,7 +425,9 @@ class Replica:
 
         The node continues to vote and to store entries.
         """
-        self.suspended, self.health, self._applying = reason, health, True
+        self.suspended = reason
+        self.health = health
+        self._applying = True
         self.condition.set(Limitation.NEEDS_REPAIR, health is not Health.REOPENING)
         self.vacuum.abort()
         self.scheduler.reset(reason)
@@ -436,7 +440,9 @@ class Replica:
 
         Entries that the repaired database already contains are skipped.
         """
-        self.suspended, self.health, self._applying = "", Health.HEALTHY, False
+        self.suspended = ""
+        self.health = Health.HEALTHY
+        self._applying = False
         self.condition.set(Limitation.NEEDS_REPAIR, False)
         self.node.apply_again(after=self.io.machine.received.index)
 

@@ -76,8 +76,12 @@ class LocalVacuum:
         proposer: Proposer,
         vacuum: Callable[[], Failed | None],
     ) -> None:
-        self._node, self._io, self._lock, self._proposer = node, io, lock, proposer
-        self._condition, self._vacuum = condition, vacuum
+        self._node = node
+        self._io = io
+        self._lock = lock
+        self._proposer = proposer
+        self._condition = condition
+        self._vacuum = vacuum
         self._work = _Work.NONE
         self._index = node.log.applied
         """This node is done with all VACUUMs up to this index."""
@@ -91,7 +95,8 @@ class LocalVacuum:
 
         If the polls find that the node can't serve for `MAX_WAIT_MS`, the node is skipped.
         """
-        node, impairment = self._node, self._node.impairment
+        node = self._node
+        impairment = self._node.impairment
         if not impairment and node.log.applied < index:
             impairment = Impairment.BEHIND
         if index > self._asked_index or not impairment:
@@ -104,7 +109,8 @@ class LocalVacuum:
         if impairment and impairment.is_temporary and node.now < self._wait_deadline:
             return VacuumStatus(VacuumState.BUSY, describe_impairment(impairment))
         if impairment and index > self._index:
-            self._index, self._outcome = index, skipped(describe_impairment(impairment))
+            self._index = index
+            self._outcome = skipped(describe_impairment(impairment))
         return self._outcome if index <= self._index else VacuumStatus(VacuumState.PENDING)
 
     def respond(self, index: int, term: int, *, start: bool) -> VacuumStatus:
@@ -133,7 +139,8 @@ class LocalVacuum:
 
     def _run(self) -> None:
         log.info("running VACUUM")
-        self._work, self._started_ms = _Work.RUNNING, self._node.now
+        self._work = _Work.RUNNING
+        self._started_ms = self._node.now
         self._io.on_database(self._vacuum, self._finished, short=False)
 
     def _finished(self, failed: Failed | None) -> None:
@@ -160,5 +167,6 @@ class LocalVacuum:
             self._lock.withdraw(self)
         elif self._lock.holder is self:
             self._lock.release(self)
-        self._work, self._outcome = _Work.NONE, outcome
+        self._work = _Work.NONE
+        self._outcome = outcome
         self._condition.set(Limitation.VACUUMING, False)

@@ -74,7 +74,8 @@ class VacuumRound:
         self._node: NodeView = replica.node
         self._rounds = rounds
         rounds[index] = self
-        self.index, self.term = index, replica.node.term
+        self.index = index
+        self.term = replica.node.term
         self.polled_ms = replica.io.now_ms()
         """The time of the client's latest poll."""
         self.progress = "waiting for another VACUUM"
@@ -100,7 +101,8 @@ class VacuumRound:
         self, responses: Mapping[NodeId, VacuumStatus | None], now_ms: int
     ) -> Start | Wait | Finish:
         """Return the next step. A response is None if the call has failed."""
-        replica, node = self._replica, self._node
+        replica = self._replica
+        node = self._node
         if replica.stopped or (node.leader, node.term) != (node.id, self.term):
             return Finish(RequestError(ErrorCode.NOT_LEADER, not_leader(node.leader)))
         if now_ms - self.polled_ms > ABANDONED_MS:
@@ -161,7 +163,8 @@ class VacuumRound:
             self.progress = f"node {self._node.id} is waiting for a long write"
             return
         self.progress = f"node {self._node.id} is transferring leadership"
-        self._is_handing_over, self._pause_ms = True, MIN_PAUSE_MS
+        self._is_handing_over = True
+        self._pause_ms = MIN_PAUSE_MS
         self._replica.hand_over(
             NO_NODE, SUCCESSOR_WAIT_MS, give_up=self._is_in_long_write, done=self._handed_over
         )

@@ -281,7 +281,8 @@ def _node_values(status: NodeStatus) -> dict[str, Any]:
 
 
 def _raft_values(status: NodeStatus) -> dict[str, Any]:
-    last, holder = status.last_index, status.write_lock_holder
+    last = status.last_index
+    holder = status.write_lock_holder
     voters = sum(member.voter for member in status.members)
     peers = [m for m in status.members if m.match_index is not None and m.node_id != status.node_id]
     return {

@@ -180,7 +180,8 @@ class NodeServer:
         listener.start()
 
     def _bind(self, listener: Listener) -> None:
-        address, dialer = self.settings.listen, self.tls.dialer
+        address = self.settings.listen
+        dialer = self.tls.dialer
         if self.tls.clients is None:
             listener.bind(address, PortKind.SHARED, dialer.tls.server_context)
         else:
@@ -210,7 +211,8 @@ class NodeServer:
 
     def start(self, datadir: DataDir) -> Database:
         """Open and start the database, and attach it to the network services."""
-        settings, me = self.settings, self.bootstrap.me
+        settings = self.settings
+        me = self.bootstrap.me
         config = Config(
             node=me.node,
             cluster=me.cluster,
@@ -278,7 +280,7 @@ class NodeServer:
             " Anyone who can observe the network of %s can impersonate a user. Enable TLS"
             " (docs/operations/security.md), or restrict access to that network",
             self.settings.listen,
-        )  # fmt: skip
+        )
 
     def _check_health(self, database: Database) -> None:
         upkeep = database.upkeep()
@@ -405,7 +407,8 @@ class NodeServer:
         """
         from raftsql.server.metrics import render
 
-        transfer, activity = self.file_transfer, self.clients.activity
+        transfer = self.file_transfer
+        activity = self.clients.activity
         jobs = self.running_jobs()
         measurements = {
             "start_time_seconds": self.started_at,
@@ -424,8 +427,10 @@ class NodeServer:
         return render(self.status(), self.clients.request_metrics, measurements)
 
     def exit_context(self) -> ExitContext:
-        settings, join = self.settings, self.settings.other_join_addresses
-        others, is_numbered = self.peers.other_addresses() or join, settings.node_id is not None
+        settings = self.settings
+        join = self.settings.other_join_addresses
+        others = self.peers.other_addresses() or join
+        is_numbered = settings.node_id is not None
         return ExitContext(
             settings.data_dir, self.bootstrap.me.node, others, bool(join), is_numbered
         )
@@ -443,7 +448,8 @@ class NodeServer:
             archiver.start(self.jobs)
 
     def _create_archiver(self, database: Database) -> Archiver | None:
-        settings, backups = self.settings, self.admin.backups
+        settings = self.settings
+        backups = self.admin.backups
         if not settings.archive_to:
             return None
         # Imported here because most nodes have no archive, and these modules slow down startup.

@@ -121,7 +121,8 @@ async def _serve(
     read: Callable[[], Configuration] | None,
     create: Callable[[ServeSettings], NodeServer],
 ) -> int | Restart:
-    server, stop = create(settings), asyncio.Event()
+    server = create(settings)
+    stop = asyncio.Event()
     bootstrap = server.bootstrap
     spans = tracing.create_provider(settings.advertise) if settings.tracing else None
     if spans is not None:
@@ -153,8 +154,10 @@ async def _serve(
         gc.freeze()  # Exclude these long-lived objects from later garbage collections.
         log.info(
             "node %d is serving on %s with data directory %s",
-            bootstrap.me.node, settings.listen, settings.data_dir,
-        )  # fmt: skip
+            bootstrap.me.node,
+            settings.listen,
+            settings.data_dir,
+        )
         for service in ("", *server.services):
             await health_service.set(service, health_pb2.HealthCheckResponse.SERVING)
         await _unless_stopped(database.wait_until_stopped(), stop, server.must_rejoin)
@@ -256,7 +259,8 @@ def _start_http_servers(server: NodeServer) -> list[HttpServer]:
 
 async def _unless_stopped(work: Awaitable[T], *stops: asyncio.Event) -> T | None:
     """Await `work` and return its result, or return None if one of `stops` is set first."""
-    task, stopped = asyncio.ensure_future(work), [asyncio.ensure_future(s.wait()) for s in stops]
+    task = asyncio.ensure_future(work)
+    stopped = [asyncio.ensure_future(s.wait()) for s in stops]
     try:
         await asyncio.wait({task, *stopped}, return_when=asyncio.FIRST_COMPLETED)
         return task.result() if task.done() else None

@@ -402,19 +402,31 @@ SETTINGS: Final = tuple(
 
 _GROUPS: Final = {
     "Common settings": (
-        "data_dir", "listen", "advertise", "join", "bootstrap_expect", "secret_file", "insecure",
+        "data_dir",
+        "listen",
+        "advertise",
+        "join",
+        "bootstrap_expect",
+        "secret_file",
+        "insecure",
     ),
     "HTTP and the console": ("http*", "console*", "monitoring_http"),
     "Security": ("tls_*", "peer_port_offset", "auth", "admin_*", "local_reads_group", "audit_log"),
     "Point-in-time recovery": ("archive_*",),
     "Logging and tracing": ("log_level", "log_format", "slow_statement_ms", "tracing"),
     "Membership and elections": (
-        "node_id", "auto_replace", "learner", "priority", "heartbeat_*", "election_*", "lease_ms",
+        "node_id",
+        "auto_replace",
+        "learner",
+        "priority",
+        "heartbeat_*",
+        "election_*",
+        "lease_ms",
         "max_drift_ms",
     ),
     "Statements and transactions": ("mode", "*_timeout_ms", "max_read_*"),
     "Storage and replication": ("*",),
-}  # fmt: skip
+}
 """The headings in --help and in the reference, with patterns for the names of their settings."""
 
 
@@ -603,13 +615,16 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [options]"
     parser.epilog = _EPILOG
     parser.add_argument(
-        "--config", type=Path, metavar="FILE",
+        "--config",
+        type=Path,
+        metavar="FILE",
         help="TOML file with settings (default: $RAFTSQL_CONFIG)",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--print-config", action="store_true",
+        "--print-config",
+        action="store_true",
         help="Print the effective settings and the source of each, and exit",
-    )  # fmt: skip
+    )
     for title, settings in grouped_settings().items():
         add = parser.add_argument_group(title).add_argument
         for setting in settings:

@@ -76,7 +76,8 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
         classification, validation = validate(text, mode)
         message = ""
     except StatementRejected as rejection:
-        classification, validation = Classification(StatementKind.REJECTED), rejection.validation
+        classification = Classification(StatementKind.REJECTED)
+        validation = rejection.validation
         message = rejection_message(text, validation)
     return StatementInfo(
         text,
@@ -102,7 +103,8 @@ def _trimmed(text: str) -> str:
     alters = leading_word(text) == "ALTER"
     if not alters and ";" not in text.rstrip(_SKIPPED_AT_END):
         return ""
-    tokens, end = tokenize(text), len(text)
+    tokens = tokenize(text)
+    end = len(text)
     while tokens and tokens[-1].kind is SEMICOLON:
         end = tokens.pop().end
     if alters and tokens:
@@ -282,7 +284,8 @@ def _check_value_count(body: bytes) -> None:
     This function reads only the headers of values, and leaves syntax errors to the decoder.
     """
     position = seen = containers = 0
-    declared, end = 1, len(body)
+    declared = 1
+    end = len(body)
     while seen < declared and position < end:
         first = body[position]
         seen += 1

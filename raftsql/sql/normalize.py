@@ -57,7 +57,8 @@ def normalize(sql: str) -> str:
     a repeated row or WHEN branch appears once.
     """
     text = Shortened(sql[:MAX_EXAMINED_CHARACTERS]).text
-    shown, end = "", 0
+    shown = ""
+    end = 0
     for part, start, part_end in _parts(text):
         if len(shown) > MAX_CHARACTERS:
             break
@@ -69,7 +70,9 @@ def normalize(sql: str) -> str:
 
 def _parts(sql: str) -> Iterator[tuple[str, int, int]]:
     """Yield the parts of the normalized statement, each with its range in `sql`."""
-    tokens, previous, command = iter_tokens(sql), _START, ""
+    tokens = iter_tokens(sql)
+    previous = _START
+    command = ""
     while (token := next(tokens, None)) is not None:
         kind, key, start, end = token
         part = sql[start:end]
@@ -80,12 +83,14 @@ def _parts(sql: str) -> Iterator[tuple[str, int, int]]:
             if values := _LISTS[key].match(sql, after_keyword):
                 end = max(end, values.end())
             if end > after_keyword:  # The tokenizer also merges rows of literals into VALUES.
-                part, tokens = f"{key} (...)", iter_tokens(sql, end)
+                part = f"{key} (...)"
+                tokens = iter_tokens(sql, end)
                 token = Token(OPERATOR, ")", start, end)
         elif kind is OPERATOR:
             if key in ("-", "+") and _expects_operand(previous) and _is_number_at(sql, end):
                 token = next(tokens)
-                part, end = "?", token.end
+                part = "?"
+                end = token.end
         elif _is_value(token, previous, command):
             part = "?"
         yield part, start, end
@@ -116,7 +121,9 @@ def hide_quoted_strings(normalized: str, names: Container[str]) -> str:
     """
     if '"' not in normalized:
         return normalized
-    shown, end, previous = "", 0, _START
+    shown = ""
+    end = 0
+    previous = _START
     for token in iter_tokens(normalized):
         is_name = (
             token.key in names
@@ -136,7 +143,8 @@ def with_null_parameters(sql: str) -> str:
 
     BLOB literals are replaced too, because EXPLAIN returns them as text, which may be invalid.
     """
-    result, end = "", 0
+    result = ""
+    end = 0
     for kind, key, start, token_end in iter_tokens(sql):
         if kind in (TokenKind.VARIABLE, TokenKind.BLOB):
             result += f"{sql[end:start]} NULL "

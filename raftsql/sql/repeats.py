@@ -43,7 +43,8 @@ class Shortened:
         # A longer statement may have too many tokens, which the validator must notice.
         lists = _LIST.finditer(sql) if len(sql) <= MAX_TOKENS else ()
         self._removed = [match.span(match.lastindex or 0) for match in lists]
-        parts, position = [], 0
+        parts = []
+        position = 0
         for start, end in self._removed:
             parts.append(sql[position:start])
             position = end
@@ -51,7 +52,8 @@ class Shortened:
 
     def original_positions(self, positions: list[int]) -> list[int]:
         """Convert ascending offsets in `text` to offsets in the original statement."""
-        originals, shift = [], 0
+        originals = []
+        shift = 0
         remaining = self._removed[::-1]
         for position in positions:
             while remaining and remaining[-1][0] <= position + shift:

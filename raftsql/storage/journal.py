@@ -147,7 +147,8 @@ class Journal:
 
         The last segment is always included, even if it exceeds the limit.
         """
-        size, first = 0, self.last.index + 1
+        size = 0
+        first = self.last.index + 1
         for segment in reversed(self._segments):
             size += segment.end
             if size > max_bytes and segment is not self._segments[-1]:
@@ -280,7 +281,9 @@ class Journal:
             for segment in self._segments[:-1]:
                 segment.truncate(batch.prev.index)
         active.admit(batch, offsets_of(entries, batch.body_offset), runs)
-        self.state, self.base, self.last = active.state, active.base, active.last
+        self.state = active.state
+        self.base = active.base
+        self.last = active.last
 
     def _store(self, file: File, offset: int, data: bytes) -> None:
         file.write(offset, data)
@@ -341,7 +344,9 @@ class Journal:
             segment.file.write(offset, ZEROS[: self._capacity - offset])
         segment.file.sync()
         self._segments = segments
-        self.state, self.base, self.last = segment.state, segment.base, segment.last
+        self.state = segment.state
+        self.base = segment.base
+        self.last = segment.last
 
     def _write_index(self, segment: Segment) -> None:
         """Write the index file of a full segment. Recovery reads the index instead of the segment.

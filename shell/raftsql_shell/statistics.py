@@ -34,9 +34,17 @@ SORT_KEYS: Final = {
 """The orders of the statistics, each with the field that it compares."""
 
 STATEMENT_COLUMNS: Final = (
-    "calls", "total ms", "mean ms", "max ms", "rows", "errors", "conflicts", "wait ms", "statement",
+    "calls",
+    "total ms",
+    "mean ms",
+    "max ms",
+    "rows",
+    "errors",
+    "conflicts",
+    "wait ms",
+    "statement",
     "notes",
-)  # fmt: skip
+)
 
 ACTIVITY_COLUMNS: Final = ("id", "kind", "state", "seconds", "node", "user", "client", "statement")
 
@@ -71,12 +79,19 @@ def statement_rows(statements: list[StatementStatistics]) -> list[Row]:
     """Return STATEMENT_COLUMNS for the first statements."""
     return [
         (
-            s["calls"], round(s["total_ms"], 1), round(s["mean_ms"], 2), round(s["max_ms"], 1),
-            s["rows"], s["errors"], s["conflicts"], round(s["lock_wait_ms"]),
-            abbreviated(s["sql"]), "; ".join(notes(s)),
+            s["calls"],
+            round(s["total_ms"], 1),
+            round(s["mean_ms"], 2),
+            round(s["max_ms"], 1),
+            s["rows"],
+            s["errors"],
+            s["conflicts"],
+            round(s["lock_wait_ms"]),
+            abbreviated(s["sql"]),
+            "; ".join(notes(s)),
         )
         for s in _shown(statements)
-    ]  # fmt: skip
+    ]
 
 
 def notes(statement: StatementStatistics) -> Iterator[str]:
@@ -124,11 +139,17 @@ def statement_summary(
 def activity_rows(report: ActivityResponse) -> list[Row]:
     return [
         (
-            a["id"], a["kind"], _STATES.get(a["state"], a["state"]), a["seconds"], a["node_id"],
-            a["user"], a["client"], abbreviated(a["sql"]),
+            a["id"],
+            a["kind"],
+            _STATES.get(a["state"], a["state"]),
+            a["seconds"],
+            a["node_id"],
+            a["user"],
+            a["client"],
+            abbreviated(a["sql"]),
         )
         for a in report["activities"]
-    ]  # fmt: skip
+    ]
 
 
 def missing_nodes(report: Report) -> str:

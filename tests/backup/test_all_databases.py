@@ -57,7 +57,8 @@ class Old(NamedTuple):
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Old]:
-    directory, identity = tmp_path_factory.mktemp("old"), Identity.generate()
+    directory = tmp_path_factory.mktemp("old")
+    identity = Identity.generate()
     (directory / "identity").write_text(str(identity))
     flags = *archive_flags(directory), "--audit-log", str(directory / "audit.log")
     with AdminCluster(directory / "nodes", 1, *flags) as nodes:
@@ -110,8 +111,9 @@ def contents_of(directory: Path) -> dict[str, bytes]:
 def test_backup_has_private_sqlite_file_for_each_database(old: Old) -> None:
     plain, encrypted = old.directory / "plain", old.directory / "encrypted"
     assert {path.name for path in plain.iterdir()} == {
-        "manifest.json", *(f"{name}.db" for name in DATABASES)
-    }  # fmt: skip
+        "manifest.json",
+        *(f"{name}.db" for name in DATABASES),
+    }
     for name in DATABASES:
         assert query_file(plain / f"{name}.db", "SELECT * FROM t") == [(name,)]
     for path in (plain, encrypted, *plain.iterdir(), *encrypted.iterdir()):
@@ -395,8 +397,11 @@ def test_interrupted_overwrite_leaves_a_complete_backup(
     old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each run is interrupted one file later than the previous run."""
-    target, publish = shutil.copytree(old.directory / "plain", tmp_path / "backup"), files.publish
-    before, allowed, remaining = set(contents_of(target)), 0, 0
+    target = shutil.copytree(old.directory / "plain", tmp_path / "backup")
+    publish = files.publish
+    before = set(contents_of(target))
+    allowed = 0
+    remaining = 0
 
     def interrupted(file: Path, name: Path) -> None:
         nonlocal remaining
@@ -413,7 +418,8 @@ def test_interrupted_overwrite_leaves_a_complete_backup(
         # Make the new file of the first database differ from the one that it replaces.
         query(url_of(old.nodes, database="billing"), "INSERT INTO private VALUES (1)")
         code = main([*command, "--force"])
-        saved, contents = manifest_in(target).databases, contents_of(target)
+        saved = manifest_in(target).databases
+        contents = contents_of(target)
         assert len(saved) == len(DATABASES)
         assert all(blake3(contents[each.file]).hexdigest() == each.digest for each in saved)
         allowed = remaining = allowed + 1
@@ -450,7 +456,8 @@ def test_backup_does_not_overwrite_that_of_another_cluster(
 
 
 def test_encrypted_backup_replaces_plain_files(old: Old, tmp_path: Path) -> None:
-    target, key = shutil.copytree(old.directory / "plain", tmp_path / "b"), Identity.generate()
+    target = shutil.copytree(old.directory / "plain", tmp_path / "b")
+    key = Identity.generate()
     options = "--force", "--encrypt-to", str(key.to_public())
     result = old.nodes.run("backup", "--all", target, *options, url=url_of(old.nodes))
     assert result.code == 0, result.err
@@ -460,8 +467,10 @@ def test_encrypted_backup_replaces_plain_files(old: Old, tmp_path: Path) -> None
 def test_full_disk_keeps_the_earlier_backup(
     old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    target, download = shutil.copytree(old.directory / "plain", tmp_path / "b"), backup_all.download
-    before, failing = contents_of(target), "orders"
+    target = shutil.copytree(old.directory / "plain", tmp_path / "b")
+    download = backup_all.download
+    before = contents_of(target)
+    failing = "orders"
 
     def fill_disk(admin: AdminClient, *arguments: Any) -> Any:
         if admin.database == failing:
@@ -610,7 +619,8 @@ def test_rejects_archive_of_another_database(old: Old, tmp_path: Path) -> None:
     (billing,), (orders,) = archive.glob("*/billing-*"), archive.glob("*/orders-*")
 
     def error(source: Path, *options: str, database: str = "orders") -> str:
-        arguments, url = from_archive(source, old.directory), url_of(old.nodes, database=database)
+        arguments = from_archive(source, old.directory)
+        url = url_of(old.nodes, database=database)
         result = old.nodes.run("restore", *arguments, *options, url=url)
         assert result.code == 1
         return result.err

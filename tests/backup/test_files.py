@@ -68,7 +68,8 @@ def no_umask() -> Iterator[None]:
 
 @pytest.mark.usefixtures("no_umask")
 def test_archive_is_private_regardless_of_umask(tmp_path: Path) -> None:
-    source, archive = tmp_path / "source", tmp_path / "new" / "archive"
+    source = tmp_path / "source"
+    archive = tmp_path / "new" / "archive"
     source.write_bytes(b"rows")
     Directory(archive).put(source, "segment.log")
     modes = [path.stat().st_mode & 0o777 for path in (archive.parent, archive, *archive.iterdir())]
@@ -84,7 +85,8 @@ def test_backup_is_private_regardless_of_umask(tmp_path: Path) -> None:
 
 def test_puts_lists_gets_and_deletes_file(location: Destination, tmp_path: Path) -> None:
     assert location.list_files() == []
-    file, download = tmp_path / "file", tmp_path / "back"
+    file = tmp_path / "file"
+    download = tmp_path / "back"
     file.write_bytes(b"content")
     location.put(file, "one.db")
     assert [(item.name, item.size_bytes) for item in location.list_files()] == [("one.db", 7)]
@@ -132,7 +134,8 @@ def test_interrupted_download_raises_os_error(
 
 @pytest.mark.slow
 def test_uploads_large_file_in_parts(store: dict[str, bytes], tmp_path: Path) -> None:
-    file, download = tmp_path / "file", tmp_path / "back"
+    file = tmp_path / "file"
+    download = tmp_path / "back"
     file.write_bytes(bytes(range(256)) * 100_000)
     location = destination("s3://bucket/path")
     location.put(file, "large.db")
@@ -206,10 +209,8 @@ def test_backup_of_corrupted_database_fails(tmp_path: Path) -> None:
 
 
 def test_deletes_abandoned_temporary_files(tmp_path: Path) -> None:
-    abandoned, new = (
-        tmp_path / ".raftsql-backup-abandoned",
-        tmp_path / ".raftsql-backup-in-progress",
-    )
+    abandoned = tmp_path / ".raftsql-backup-abandoned"
+    new = tmp_path / ".raftsql-backup-in-progress"
     abandoned.touch()
     new.touch()
     os.utime(abandoned, (0, 0))
@@ -276,7 +277,8 @@ def test_detects_corrupted_page_and_header(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("method", METHODS)
 def test_reads_compressed_file_unless_it_is_truncated(tmp_path: Path, method: str) -> None:
-    content, path = b"row " * 100_000, tmp_path / "file"
+    content = b"row " * 100_000
+    path = tmp_path / "file"
     with path.open("wb") as out, compressed(method, out) as file:
         file.write(content)
     assert path.stat().st_size < len(content) // 10

@@ -63,13 +63,16 @@ def test_summary_compares_each_system_with_raftsql_in_the_same_run() -> None:
         delayed("read-1", RAFTSQL, "yesterday", 480),
         delayed("read-1", RQLITE, "yesterday", 250),
     ]
-    results, name = Results(RUNS, earlier), plan.dqlite_comparisons()[0].name
+    results = Results(RUNS, earlier)
+    name = plan.dqlite_comparisons()[0].name
     results.replace([cell(name, RAFTSQL, 5_000)])
-    results.replace([
-        delayed(name, RAFTSQL, "today", 100, 200, 900),
-        delayed(name, DQLITE, "today", 300),
-        delayed(name, POSTGRESQL, "today", error="timeout"),
-    ])  # fmt: skip
+    results.replace(
+        [
+            delayed(name, RAFTSQL, "today", 100, 200, 900),
+            delayed(name, DQLITE, "today", 300),
+            delayed(name, POSTGRESQL, "today", error="timeout"),
+        ]
+    )
     *_, last_row, _, sentence = report.summary(results).splitlines()
     assert last_row.endswith("| 200 | 300 | failed |")
     assert re.findall(r"yesterday|today|\d{3}", sentence) == ["yesterday", "170", "130"]

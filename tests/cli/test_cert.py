@@ -85,7 +85,8 @@ def test_added_node_uses_existing_ca() -> None:
 
 def test_renewal_changes_only_the_certificate() -> None:
     assert cert("renew 10.0.0.1 --days 1") == 0
-    before, expired = contents(), expiry(NODE / "node.crt")
+    before = contents()
+    expired = expiry(NODE / "node.crt")
     assert cert("renew 10.0.0.1 --days 400") == 0
     assert [path for path, _ in contents().items() - before.items()] == [NODE / "node.crt"]
     assert expiry(NODE / "node.crt") > expired

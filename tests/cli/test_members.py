@@ -202,7 +202,8 @@ def test_node_recovers_after_wrong_advertised_address_is_fixed(
     if not is_new:
         node.start().wait_until_ready()
         node.stop()
-    correct_flags, wrong = list(node.flags), f"127.0.0.1:{free_port()}"
+    correct_flags = list(node.flags)
+    wrong = f"127.0.0.1:{free_port()}"
     node.flags += ["--advertise", wrong]
     node.start()
     first.wait_for(lambda s: wrong in [m["address"] for m in s["members"]], "the wrong address")
@@ -422,7 +423,9 @@ def test_graceful_leader_stop_fails_no_requests(
 def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> None:
     nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE n (v)", "INSERT INTO n VALUES (0)")
-    result, errors, stop = [0], [], threading.Event()
+    result = [0]
+    errors = []
+    stop = threading.Event()
 
     def count_up() -> None:
         with client.connect(cluster.url, autocommit=True, timeout=60) as connection:

@@ -172,8 +172,9 @@ async def test_follows_member_to_new_address(nodes: tuple[Node, Node, PeerLinks]
     await one.until_event("unreachable", 2)
     address = f"127.0.0.1:{free_port()}"
     moved = msgspec.structs.replace(two.members.members[2], address=address)
-    two.me = two.me.__class__(**{**{n: getattr(two.me, n) for n in two.me.__slots__},
-                                 "address": address})  # fmt: skip
+    two.me = two.me.__class__(
+        **{**{n: getattr(two.me, n) for n in two.me.__slots__}, "address": address}
+    )
     two.events.clear()
     await two.start()
     links.membership_changed(Membership({**one.members.members, 2: moved}))

@@ -19,7 +19,8 @@ def attempts_to_hand_over(terms: list[int]) -> int:
 
     group.transfer_leadership.side_effect = lambda *_, **__: fail()
     peers = Peers(Mock(), Mock(), Mock(), Mock(spawn=lambda work: work.close() or Mock()))
-    peers._group, peers._me = group, Mock()
+    peers._group = group
+    peers._me = Mock()
     asyncio.run(peers.hand_over())
     return int(group.transfer_leadership.call_count)
 

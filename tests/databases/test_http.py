@@ -267,7 +267,8 @@ def test_frozen_database_affects_no_other(site: Site) -> None:
 
 @pytest.mark.slow
 def test_idle_connections_of_one_user_do_not_lock_out_the_others(tmp_path: Path) -> None:
-    port, lowered = free_port(), "quota.NODE_BYTES, quota.OVERDRAFT_BYTES = 8 << 20, 0"
+    port = free_port()
+    lowered = "quota.NODE_BYTES, quota.OVERDRAFT_BYTES = 8 << 20, 0"
     script = (
         f"from raftsql.cli.main import main; from raftsql.limits import quota; {lowered}; main()"
     )

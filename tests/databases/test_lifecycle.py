@@ -176,7 +176,8 @@ def test_recover_repairs_one_database(cluster: Cluster) -> None:
 
 
 def test_restoring_main_keeps_the_catalog(cluster: Cluster, tmp_path: Path) -> None:
-    url, backup = cluster.bootstrap().url, str(tmp_path / "backup.db")
+    url = cluster.bootstrap().url
+    backup = str(tmp_path / "backup.db")
     query(url, "CREATE TABLE t AS SELECT 1")
     assert nodes.raftsql("backup", backup, "--url", url).returncode == 0
     call(url, "CreateDatabase", name="clone", source="main")

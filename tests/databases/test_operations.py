@@ -102,7 +102,8 @@ def test_demoted_node_cannot_leave_while_database_needs_its_vote(cluster: Cluste
 
 
 def test_commands_cover_every_database_or_name_the_others(cluster: Cluster, tmp_path: Path) -> None:
-    url, backup = cluster.bootstrap().url, str(tmp_path / "main.db")
+    url = cluster.bootstrap().url
+    backup = str(tmp_path / "main.db")
     create_with_row(url, "orders")
     run(url, "backup", backup)
     for command in ("verify", "snapshot", "clock", "repair"):

@@ -65,7 +65,8 @@ def test_node_with_old_copy_of_its_disk_stays_down_until_it_is_removed(
 ) -> None:
     leader = cluster.leader()
     node = next(node for node in cluster.nodes if node is not leader)
-    old, copy = node.status()["node_id"], cluster.directory / "copy"
+    old = node.status()["node_id"]
+    copy = cluster.directory / "copy"
     node.pause()
     shutil.copytree(node.directory, copy, ignore=shutil.ignore_patterns("databases"))
     node.resume()
@@ -125,7 +126,8 @@ def test_replacement_waits_for_every_database(cluster: Cluster, admin: AdminClie
 
 def test_two_empty_nodes_wait_for_recovery(cluster: Cluster, admin: AdminClient) -> None:
     survivor = cluster.leader()
-    me, lost = survivor.status()["node_id"], [n for n in cluster.nodes if n is not survivor]
+    me = survivor.status()["node_id"]
+    lost = [n for n in cluster.nodes if n is not survivor]
     for node in lost:
         lose_disk(node)
     for node in lost:

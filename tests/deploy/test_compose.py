@@ -116,7 +116,8 @@ def test_health_check_passes_only_for_running_node(composed: ComposeCluster) -> 
 
 
 def test_health_check_works_with_console_and_client_certificates(tmp_path: Path) -> None:
-    secured, (console, monitoring) = Secured(tmp_path), free_ports(2)
+    secured = Secured(tmp_path)
+    (console, monitoring) = free_ports(2)
     (node,) = secured.nodes
     node.flags += [
         "--console", "--http", f"127.0.0.1:{console}",

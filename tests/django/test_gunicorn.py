@@ -56,7 +56,8 @@ class User:
     """A browser that checks each response, and remembers its orders."""
 
     def __init__(self, address: str, name: str) -> None:
-        self._url, self._name = address, name
+        self._url = address
+        self._name = name
         self._opener = build_opener(HTTPCookieProcessor())
         self.orders: list[str] = []
 
@@ -72,7 +73,9 @@ def test_no_request_fails_or_is_doubled(
     site: tuple[Nodes, str], tmp_path: Path, point: str
 ) -> None:
     nodes, address = site
-    leader, once, done = nodes.wait_for_leader(voters=3), tmp_path / "once", Event()
+    leader = nodes.wait_for_leader(voters=3)
+    once = tmp_path / "once"
+    done = Event()
     pids = {number: process.pid for number, process in nodes.processes.items()}
     once.touch()
     killer, *others = users = [User(address, str(number)) for number in range(4)]

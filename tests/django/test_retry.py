@@ -447,7 +447,8 @@ def test_retry_reads_the_same_body(
 
 def handle(request: HttpRequest, view: Callable[[HttpRequest], HttpResponse]) -> HttpResponse:
     """Pass a request through the middleware to a view."""
-    handler, request.META["view"] = BaseHandler(), view
+    handler = BaseHandler()
+    request.META["view"] = view
     handler.load_middleware()
     with closing(handler.get_response(request)) as response:
         return response
@@ -467,8 +468,10 @@ def test_retry_continues_partly_read_stream_of_server(account: models.Account) -
         else:
             assert "attempted" not in request.META
             assert [stream.read(2), stream.readline(), *stream] == [
-                b"li", b"ne 0\n", *LINES.splitlines(keepends=True)[1:]
-            ]  # fmt: skip
+                b"li",
+                b"ne 0\n",
+                *LINES.splitlines(keepends=True)[1:],
+            ]
         add(1)
         return HttpResponse()
 

@@ -273,9 +273,12 @@ class Session:
         """Type the transcript's input into the shell, and compare the screen."""
         typed = re.findall(r"^(?:raftsql\*?>|   \.\.\.) (.+)$", block.text, re.MULTILINE)
         terminal = Terminal(
-            self.environment["RAFTSQL_URL"], columns=96, lines=45, environment=self.environment,
+            self.environment["RAFTSQL_URL"],
+            columns=96,
+            lines=45,
+            environment=self.environment,
             directory=self.directory,
-        )  # fmt: skip
+        )
         try:
             terminal.prompted().see("│ linearizable")
             for line in typed:

@@ -200,7 +200,9 @@ class Connection:
         if run.transaction and run.work == f.Work.MANY:
             return self.rows_inside(decode_many(run.body))
         db.execute("SAVEPOINT whole")
-        done, changes, last = None, 0, 0
+        done = None
+        changes = 0
+        last = 0
         try:
             if run.work == f.Work.MANY:
                 many = decode_many(run.body)
@@ -317,7 +319,8 @@ class Connection:
 
     async def handle(self, frame: Any) -> None:
         """Handle one frame, injecting the configured faults."""
-        faults, node = self.server.faults, self.node
+        faults = self.server.faults
+        node = self.node
         if isinstance(frame, f.Run | f.Commit):
             if faults.should_inject("break_before"):
                 return self.out.put_nowait(None)
@@ -606,7 +609,8 @@ class FakeServer:
         """Make a node the leader in a new term. The responsive nodes tell their clients."""
 
         async def announce() -> None:
-            self.leader, self.term = number, self.term + 1
+            self.leader = number
+            self.term = self.term + 1
             for node in self.nodes:
                 for stream in node.streams:
                     if stream.is_welcomed and node.number not in self.faults.unresponsive:

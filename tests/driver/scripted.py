@@ -63,7 +63,8 @@ class Script:
         A scripted response may also be an exception to raise, or a function that computes the
         response from the request.
         """
-        remaining, outcome = list(responses), None
+        remaining = list(responses)
+        outcome = None
         try:
             while True:
                 if isinstance(outcome, BaseException):

@@ -85,7 +85,8 @@ def lose(undo: Path, data: Path, rng: random.Random, *, everything: bool = False
     if not undo.exists():
         return 0  # The node was killed before it wrote anything.
     records: dict[int, list[tuple[int, int, bytes]]] = {}
-    content, position = undo.read_bytes(), 0
+    content = undo.read_bytes()
+    position = 0
     while position + RECORD.size <= len(content):
         inode, size, offset, length = RECORD.unpack_from(content, position)
         position += RECORD.size
@@ -225,7 +226,8 @@ class _FaultyVFS(apsw.VFS):
     def __init__(self, knobs: Knobs, undo: UndoLog) -> None:
         import raftsql.engine.sqlite.connection  # noqa: F401 - registers the base VFS.
 
-        self.knobs, self.undo = knobs, undo
+        self.knobs = knobs
+        self.undo = undo
         super().__init__("faults", "", makedefault=1)
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
@@ -244,7 +246,8 @@ class _FaultyFile(apsw.VFSFile):
     def __init__(
         self, vfs: _FaultyVFS, name: str | apsw.URIFilename | None, flags: list[int]
     ) -> None:
-        self._knobs, self._undo = vfs.knobs, vfs.undo
+        self._knobs = vfs.knobs
+        self._undo = vfs.undo
         super().__init__(_BASE, name, flags)
         filename = name.filename() if isinstance(name, apsw.URIFilename) else name
         # Never close this descriptor, because that would release SQLite's POSIX locks on the file.

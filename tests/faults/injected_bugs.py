@@ -165,7 +165,8 @@ def _unreplicated_randomness() -> None:
 def _new_leader_loses_changes() -> None:
     from raftsql.engine.writes.writer import Writer
 
-    original, terms = Writer.commit, set[int]()
+    original = Writer.commit
+    terms = set[int]()
 
     def commit(self: Writer, last: Any) -> None:
         if self.recorder is not None and self.recorder.waiting_bytes and last.term not in terms:
@@ -218,57 +219,74 @@ BUGS: Final = {
     "journal-skips-sync": InjectedBug(
         Evidence.LOST_WRITE,
         "the journal reports entries as durable before it syncs them",
-        _sync_later, ("sets", "counters"), ("power failure",),
+        _sync_later,
+        ("sets", "counters"),
+        ("power failure",),
     ),
     "leader-counts-unsynced": InjectedBug(
         Evidence.LOST_WRITE,
         CORE_BUGS["leader_counts_unsynced_entries"].description,
-        _core("leader_counts_unsynced_entries"), ("sets", "counters"), ("shifted majority",),
+        _core("leader_counts_unsynced_entries"),
+        ("sets", "counters"),
+        ("shifted majority",),
     ),
     "acknowledges-before-sync": InjectedBug(
         Evidence.LOST_WRITE,
         CORE_BUGS["acknowledges_before_sync"].description,
-        _acknowledge_before_sync, ("sets", "counters"), ("shifted majority",),
+        _acknowledge_before_sync,
+        ("sets", "counters"),
+        ("shifted majority",),
     ),
     "reads-without-quorum": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
         CORE_BUGS["reads_without_quorum"].description,
-        _read_without_quorum, ("registers",), LEASE_FAULTS, DEFAULT_READS,
+        _read_without_quorum,
+        ("registers",),
+        LEASE_FAULTS,
+        DEFAULT_READS,
     ),
     "reads-before-applied": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
         "a read is served before its read index is applied",
         _replica("a read is served before its read index is applied"),
         # Use a slow disk, because a slow link delays the read index as much as the entries.
-        ("registers",), ("slow disk",),
+        ("registers",),
+        ("slow disk",),
     ),
     "quorum-too-small": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
         CORE_BUGS["quorum_too_small"].description,
-        _core("quorum_too_small"), ("registers", "sets"), ("isolate", "split"),
+        _core("quorum_too_small"),
+        ("registers", "sets"),
+        ("isolate", "split"),
     ),
     "applies-retry-twice": InjectedBug(
         Evidence.REPEATED_WRITE,
         "a retried write is applied again",
-        _replica("a retried write is applied again"), ("counters",), ("drop inbound", "kill"),
+        _replica("a retried write is applied again"),
+        ("counters",),
+        ("drop inbound", "kill"),
     ),
     "autocommit-bypasses-lock": InjectedBug(
         Evidence.ABORTED_WITHOUT_ERROR,  # The write ends the transaction, so isolation holds.
         "autocommit writes bypass an open transaction",
         _replica("autocommit writes bypass an open transaction"),
-        ("lists", "bank"), ("transfer",),
+        ("lists", "bank"),
+        ("transfer",),
     ),
     "skips-read-validation": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
         "a transaction writes without validating its reads",
         _replica("a transaction writes on the plain path without validating its reads"),
-        ("lists", "bank"), ("transfer",),
+        ("lists", "bank"),
+        ("transfer",),
     ),
     "validates-last-read-only": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
         "only a transaction's last read is validated",
         _replica("only a transaction's last read is validated"),
-        ("lists", "bank"), ("transfer",),
+        ("lists", "bank"),
+        ("transfer",),
     ),
     "commit-skips-comparison": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
@@ -276,75 +294,108 @@ BUGS: Final = {
         _replica(
             "a concurrent transaction commits on the plain path without comparing its results"
         ),
-        ("lists", "bank"), ("transfer",),
+        ("lists", "bank"),
+        ("transfer",),
     ),
     "reports-unknown-as-failed": InjectedBug(
         Evidence.APPLIED_FAILED_WRITE,
         "a write with an unknown outcome is reported as failed",
         _replica("a write with an unknown outcome is reported as failed"),
-        ("sets",), ("drop inbound", "pause"),
+        ("sets",),
+        ("drop inbound", "pause"),
     ),
     "wrong-stale-age": InjectedBug(
         Evidence.TOO_STALE,
         "a stale read reports the wrong age",
-        _replica("a stale read reports the wrong age"), ("staleness",), ("isolate", "pause"),
+        _replica("a stale read reports the wrong age"),
+        ("staleness",),
+        ("isolate", "pause"),
     ),
     "lease-never-expires": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
         "the leader's lease never expires",
-        _lease_never_expires, ("registers",), LEASE_FAULTS, DEFAULT_READS,
+        _lease_never_expires,
+        ("registers",),
+        LEASE_FAULTS,
+        DEFAULT_READS,
     ),
     "lease-ignores-pauses": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
         "the leader's lease doesn't count the time during which the process was paused",
-        _lease_ignores_pauses, ("registers",), ("paused leader",), DEFAULT_READS,
+        _lease_ignores_pauses,
+        ("registers",),
+        ("paused leader",),
+        DEFAULT_READS,
     ),
     "quorum-reads-use-lease": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
         "a quorum read is served from the leader lease",
-        _quorum_reads_use_lease, ("registers",), ("stalled leader clock",),
+        _quorum_reads_use_lease,
+        ("registers",),
+        ("stalled leader clock",),
         {"registers": "quorum"},
     ),
     "unreplicated-clock": InjectedBug(
         Evidence.DIVERGENCE,
-        "each node applies writes with its own clock", _unreplicated_clock, ("sets",), ("kill",),
+        "each node applies writes with its own clock",
+        _unreplicated_clock,
+        ("sets",),
+        ("kill",),
     ),
     "unreplicated-randomness": InjectedBug(
         Evidence.DIVERGENCE,
         "each node generates its own random numbers",
-        _unreplicated_randomness, ("sets",), ("kill",),
+        _unreplicated_randomness,
+        ("sets",),
+        ("kill",),
     ),
     "new-leader-loses-changes": InjectedBug(
         Evidence.LOST_CHANGE,
         "the first changes after a leader change are not recorded",
-        _new_leader_loses_changes, ("watches",), ("transfer",),
+        _new_leader_loses_changes,
+        ("watches",),
+        ("transfer",),
     ),
     "local-read-skips-freshness": InjectedBug(
         Evidence.TOO_STALE,
         "a local read ignores max_staleness",
-        _local_read_skips_freshness, ("local-reads",), (), in_driver=True,
+        _local_read_skips_freshness,
+        ("local-reads",),
+        (),
+        in_driver=True,
     ),
     "local-read-skips-bookmark": InjectedBug(
         Evidence.OLDER_THAN_SESSION,
         "a local read ignores the connection's bookmark",
-        _local_read_skips_bookmark, ("local-reads",), (), in_driver=True,
+        _local_read_skips_bookmark,
+        ("local-reads",),
+        (),
+        in_driver=True,
     ),
     "barrier-keeps-bookmark": InjectedBug(
         Evidence.OLDER_THAN_BARRIER,
         "a read barrier doesn't advance the connection's bookmark",
-        _barrier_keeps_bookmark, ("local-reads",), (), in_driver=True,
+        _barrier_keeps_bookmark,
+        ("local-reads",),
+        (),
+        in_driver=True,
     ),
     "spread-read-skips-bookmark": InjectedBug(
         Evidence.OLDER_THAN_SESSION,
         "a node serves a spread read without waiting for its bookmark",
-        _spread_read_skips_bookmark, ("spread-reads",), ("slow disk", "isolate"),
+        _spread_read_skips_bookmark,
+        ("spread-reads",),
+        ("slow disk", "isolate"),
     ),
     "spread-read-misses-barrier": InjectedBug(
         Evidence.OLDER_THAN_BARRIER,
         "a read barrier moves a connection to another node without advancing its bookmark",
-        _barrier_keeps_bookmark, ("spread-reads",), ("slow disk", "isolate"), in_driver=True,
+        _barrier_keeps_bookmark,
+        ("spread-reads",),
+        ("slow disk", "isolate"),
+        in_driver=True,
     ),
-}  # fmt: skip
+}
 
 
 def inject(name: str) -> None:

@@ -63,7 +63,8 @@ class FaultContext:
 
     def shuffled(self) -> list[int]:
         """Return the members in random order, with a bias toward the leader being first."""
-        leader, nodes = self.nodes.leader(), list(self.all)
+        leader = self.nodes.leader()
+        nodes = list(self.all)
         self.rng.shuffle(nodes)
         if leader and self.rng.random() < 0.5:
             nodes.remove(leader)
@@ -166,7 +167,8 @@ def shifted_majority(context: FaultContext) -> None:
     majority are killed, and one of them loses its unsynced writes. Only that node restarts, and it
     forms a new majority with the former minority.
     """
-    nodes, members = context.nodes, context.shuffled()
+    nodes = context.nodes
+    members = context.shuffled()
     if leader := nodes.leader():
         members.remove(leader)
         members.insert(0, leader)
@@ -267,7 +269,8 @@ def _heal_nodes(context: FaultContext) -> None:
 
 @fault("disks", "one disk syncs slowly", _heal_nodes)
 def slow_disk(context: FaultContext) -> None:
-    number, slow = context.choose_victim(), context.rng.choice((20, 100, 400, 1500))
+    number = context.choose_victim()
+    slow = context.rng.choice((20, 100, 400, 1500))
     context.note += f", {slow} ms per sync"
     context.nodes.knobs[number].slow_ms = slow
 
@@ -433,7 +436,8 @@ MAX_NODE_ID: Final = 8
 )
 def replace_node(context: FaultContext) -> None:
     """Replace a node of a healed cluster. Unlike in `membership_churn`, every step must succeed."""
-    nodes, new = context.nodes, len(context.nodes.processes) + 1
+    nodes = context.nodes
+    new = len(context.nodes.processes) + 1
     old = context.choose_victim()
     nodes.start(new)
     for name in nodes.databases[1:]:
@@ -476,7 +480,8 @@ def kill_child(context: FaultContext) -> None:
 @fault("databases", "one node loses one database's directory", _nothing, 3, on_request=True)
 def lose_directory(context: FaultContext) -> None:
     """Take a directory away, but only if every node is a healthy voter of the database."""
-    nodes, members = context.nodes, context.all
+    nodes = context.nodes
+    members = context.all
     database, number = context.rng.choice(nodes.databases[1:]), context.rng.choice(members)
     children = {member: _child(nodes, member, database) for member in members}
     context.note = SKIPPED

@@ -34,7 +34,8 @@ class FaultyNodes(Nodes):
 
     def __init__(self, network: Network, count: int, *, bug: str = "", flags: tuple[str, ...] = ()):
         super().__init__(0, *flags)
-        self.network, self._bug = network, bug
+        self.network = network
+        self._bug = bug
         self.addresses = [network.address(number) for number in range(1, count + 1)]
         self.knobs: dict[int, Knobs] = {}
         self.paused: set[int] = set()
@@ -175,7 +176,8 @@ class FaultyNodes(Nodes):
 
     def lose_unsynced(self, number: int, rng: random.Random, *, everything: bool = False) -> int:
         """Revert unsynced writes of a killed node, and return the number of reverted writes."""
-        harness, data = self.harness_directory(number), self.data(number)
+        harness = self.harness_directory(number)
+        data = self.data(number)
         logs = {"undo": data} | {f"undo-{p.name}": p for p in sorted(data.glob(f"{DIRECTORY}/*"))}
         return sum(
             disks.lose(harness / undo, path, rng, everything=everything)

@@ -25,7 +25,8 @@ from benchmarks.systems.base import output_of, wait_for
 from benchmarks.systems.raftsql import PROGRAM, url_of
 from tests.support import incidents
 
-ROWS, DATABASE_BYTES = 20_000, 20_000_000
+ROWS = 20_000
+DATABASE_BYTES = 20_000_000
 DISK_SPEED = 1 / 8
 """The factor that makes each stage long enough to be hit."""
 
@@ -163,7 +164,8 @@ def check(cluster: Cluster, acknowledged: dict[int, int], versions: set[int]) ->
 
 
 def cut_during_checkpoint(cluster: Cluster, version: int, stage: float) -> None:
-    inserts, is_due = Inserts(cluster), cluster.when_written(0, stage)
+    inserts = Inserts(cluster)
+    is_due = cluster.when_written(0, stage)
     cluster.execute(f"UPDATE large SET version = {version}")
     wait_for(is_due, "the checkpoint", interval=0.005)
     cluster.cut_power()

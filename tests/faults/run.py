@@ -114,7 +114,9 @@ class Run:
         bug: str = "",
         flags: tuple[str, ...] = (),
     ) -> None:
-        self.network, self._count, self._bug = network, nodes, bug
+        self.network = network
+        self._count = nodes
+        self._bug = bug
         levels = levels or {}
         self._databases = [MAIN, *(f"db{number}" for number in range(2, databases + 1))]
         names = workloads or [name for name, cls in WORKLOADS.items() if not cls.runs_alone]
@@ -147,7 +149,8 @@ class Run:
             asyncio.run(self._run(nodes))
             self.outcome.events = nodes.events(self._started_at)
             paths = nodes.write_paths()
-            self.outcome.executed, self.outcome.plain = len(paths), paths.count(PLAIN)
+            self.outcome.executed = len(paths)
+            self.outcome.plain = paths.count(PLAIN)
             self.outcome.violations += self._coverage_gaps(nodes, self.outcome.workloads)
             nodes.kill_all(list(nodes.processes))
             for monitor in nodes.monitors:
@@ -169,7 +172,8 @@ class Run:
         return [fault for fault in self._required if fault not in injected]
 
     async def _run(self, nodes: FaultyNodes) -> None:
-        outcome, local = self.outcome, nodes.data(LOCAL_NODE)
+        outcome = self.outcome
+        local = nodes.data(LOCAL_NODE)
         endpoints = {name: Endpoints(nodes.addresses, local, name) for name in self._databases}
         connections = {name: await endpoints[name].connect(0) for name in self._databases}
         for workload in outcome.workloads:
@@ -237,7 +241,8 @@ class Run:
         """
         active: list[tuple[float, Fault, FaultContext, FaultRecord]] = []
         schedule = list(self.outcome.plan)
-        postponed, has_children = 0.0, len(self._databases) > 1
+        postponed = 0.0
+        has_children = len(self._databases) > 1
         with healed(nodes, active):
             while active or self._missing_faults() or self._now() < self.outcome.seconds:
                 if self._finished or any(client.done() for client in clients):
@@ -247,7 +252,8 @@ class Run:
                     active.remove(entry)
                     _, fault, context, injected = entry
                     fault.end(context)
-                    injected.end, injected.note = self._now(), context.note
+                    injected.end = self._now()
+                    injected.note = context.note
                 is_running = now < self.outcome.seconds or self._missing_faults()
                 if is_running and schedule and schedule[0].at + postponed <= now:
                     active.append(self._begin(nodes, schedule.pop(0)))

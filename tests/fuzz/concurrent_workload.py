@@ -110,7 +110,8 @@ class Workload:
 
     def plain(self) -> list[Generator]:
         """Return generators of statements that can run on top of unapplied commits."""
-        plain, key = self._plain, self._key
+        plain = self._plain
+        key = self._key
         return [
             lambda _: self._single_insert(self._table()),
             lambda _: plain("UPDATE hot SET v = v + ? WHERE id = ?", key() - 3, key(3)),
@@ -133,7 +134,8 @@ class Workload:
 
         Together, the writes form indirect dependencies across three tables.
         """
-        plain, total = self._plain, "(SELECT coalesce(sum(v), 0) % 97 + 1 FROM {})".format
+        plain = self._plain
+        total = "(SELECT coalesce(sum(v), 0) % 97 + 1 FROM {})".format
         return [
             lambda _: plain(f"UPDATE hot SET v = {total('copies')} WHERE id = 2 RETURNING v"),
             lambda _: plain(f"REPLACE INTO pairs VALUES (1, {total('hot')}) RETURNING v"),
@@ -149,7 +151,10 @@ class Workload:
 
     def everything(self) -> list[Generator]:
         """Return generators of all kinds of statements."""
-        plain, key, table, rng = self._plain, self._key, self._table, self._rng
+        plain = self._plain
+        key = self._key
+        table = self._table
+        rng = self._rng
         return [
             *self.inserts(),
             *self.plain(),
@@ -218,11 +223,13 @@ class Workload:
         return self._plain(sql, *(self._key() for _ in range(sql.count("?"))))
 
     def _volatile(self, expression: str) -> Query:
-        sql, row = "UPDATE hot SET v = {} WHERE id = :id RETURNING v", {"id": self._key(3)}
+        sql = "UPDATE hot SET v = {} WHERE id = :id RETURNING v"
+        row = {"id": self._key(3)}
         return Query(sql.format(expression), [row], sql.format(":chosen"), [row])
 
     def _child(self, order: int) -> Query:
-        table, tag = self._rng.choice(["lines", "later"]), f"tag{next(self._numbers)}"
+        table = self._rng.choice(["lines", "later"])
+        tag = f"tag{next(self._numbers)}"
         sql = f"INSERT INTO {table} VALUES ({{}}, :tag, :parent)"
         row = {"tag": tag, "parent": order}
         return Query(sql.format("NULL"), [row], sql.format(":chosen"), [row], tag)
@@ -236,11 +243,13 @@ class Workload:
 
     def insert(self, table: str, *, is_unique: bool, is_batch: bool | None = None) -> Query:
         """Return an INSERT with generated rowids, in a random style."""
-        rng, tag = self._rng, f"tag{next(self._numbers)}"
+        rng = self._rng
+        tag = f"tag{next(self._numbers)}"
         if is_batch is None:
             is_batch = rng.random() < 0.15
         size, style = rng.choice([1, 1, 1, 3]), rng.choice(["?", "?{number}", ":{name}"])
-        verb, suffix = "INSERT" if is_unique else self._verb(), ""
+        verb = "INSERT" if is_unique else self._verb()
+        suffix = ""
         if not is_unique and rng.random() < 0.3:
             suffix = " ON CONFLICT (k) DO UPDATE SET v = v + 1"
         if not is_batch and rng.random() < 0.3:
@@ -303,7 +312,9 @@ class SerialDatabase:
 
         `chosen` holds the value that the leader generated for each statement, such as a rowid.
         """
-        connection, changes, rows = self.connection, -1, []
+        connection = self.connection
+        changes = -1
+        rows = []
         if is_atomic:
             connection.execute("SAVEPOINT request")
         try:

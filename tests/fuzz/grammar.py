@@ -41,7 +41,8 @@ _WEIGHTED: Final = re.compile(r"(?:(\d+)\* )?(.*)")
 def _alternatives(rule: str) -> tuple[list[str], list[float]]:
     """Return the alternatives of a rule, and their weights."""
     joined = rule.replace("\n            ", " ").strip("\n ")
-    texts, weights = [], []
+    texts = []
+    weights = []
     for line in joined.split("\n"):
         for alternative in line.strip().split(" | "):
             match = _WEIGHTED.fullmatch(alternative)
@@ -83,7 +84,8 @@ class Grammar:
     def read_schema(self, connection: apsw.Connection) -> None:
         """Read the tables and columns that a connection sees."""
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
-        self.columns, self._names = {}, defaultdict(list)
+        self.columns = {}
+        self._names = defaultdict(list)
         for name, kind in sorted(schema.kinds.items()):
             if name.startswith("sqlite_"):
                 continue

@@ -14,9 +14,13 @@ from tests.fuzz.replica_set import NODES
 from tests.fuzz.steps import Execute, ExecuteMany, Request, Script, Step
 
 SETUP: Final = (
-    ["create_table"] * 3 + ["create_virtual"] * 2 + ["create_index"] + ["fill"] * 6
-    + ["create_view"] * 3 + ["create_trigger"]
-)  # fmt: skip
+    ["create_table"] * 3
+    + ["create_virtual"] * 2
+    + ["create_index"]
+    + ["fill"] * 6
+    + ["create_view"] * 3
+    + ["create_trigger"]
+)
 """The rules of the first statements, which create a schema and some rows."""
 
 VALUES: Final[tuple[Value, ...]] = (None, -1.5, 2**63 - 1, "x y", "7", "{}", "a\0b", b"\xff", "")
@@ -59,7 +63,8 @@ class Workload:
         self._factors: dict[str, float] = {}
 
     def next_step(self, *, in_transaction: bool) -> Step:
-        rng, generate = self._rng, self.grammar.generate
+        rng = self._rng
+        generate = self.grammar.generate
         if self._setup:
             return Execute(generate(self._setup.popleft()))
         common = {"request": 50, "timeout": 2, "toggle": 1, "event": 16}
@@ -108,10 +113,8 @@ class Workload:
         return steps.Verify()
 
     def _request(self) -> Request:
-        rng, rule = (
-            self._rng,
-            self._choose(statement=10, parameterized=3, query=5, repeat=6, alter=1),
-        )
+        rng = self._rng
+        rule = self._choose(statement=10, parameterized=3, query=5, repeat=6, alter=1)
         if rule == "repeat" and self._recent:
             sql = rng.choice(self._recent)
         else:
@@ -132,7 +135,8 @@ class Workload:
         ]
 
     def _with_noise(self, sql: str) -> str:
-        rng, words = self._rng, sql.split(" ")
+        rng = self._rng
+        words = sql.split(" ")
         words = [word for word in words if word]
         if rng.random() >= self._noise:
             return " ".join(words)

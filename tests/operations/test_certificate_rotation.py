@@ -153,7 +153,8 @@ def test_rotates_ca_under_load(
 def test_peer_port_accepts_only_currently_trusted_cas(
     machines: list[Machine], authority: Authority, tmp_path: Path
 ) -> None:
-    machine, port = machines[0], int(machines[0].address.rpartition(":")[2]) + PEER_PORT_OFFSET
+    machine = machines[0]
+    port = int(machines[0].address.rpartition(":")[2]) + PEER_PORT_OFFSET
 
     def is_accepted(issuer: Authority) -> bool:
         certificate, key = issuer.sign("caller")

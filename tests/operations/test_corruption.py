@@ -61,7 +61,8 @@ def flip(path: Path, offset: int) -> None:
 
 def find_offsets(path: Path, text: bytes) -> list[int]:
     """Return the offset of every occurrence of `text` in a file."""
-    content, offsets = path.read_bytes(), []
+    content = path.read_bytes()
+    offsets = []
     at = content.find(text)
     while at >= 0:
         offsets.append(at)
@@ -71,7 +72,8 @@ def find_offsets(path: Path, text: bytes) -> list[int]:
 
 def corrupt_row(node: Node, number: int) -> int:
     """Flip a bit in every copy of a row in the database and WAL. Return the number of copies."""
-    database, flipped = node.directory / "database.db", 0
+    database = node.directory / "database.db"
+    flipped = 0
     for path in (database, database.with_name("database.db-wal")):
         if path.exists():
             for at in find_offsets(path, body(number).encode()):
@@ -242,7 +244,8 @@ def test_leader_does_not_replicate_corrupted_journal_record(cluster: Cluster) ->
 
 def test_snapshot_transfer_resumes_after_corrupted_chunks(tmp_path: Path) -> None:
     """TLS rejects the corrupted bytes, and the new node resumes the transfer."""
-    port, cluster = free_port(), Cluster(tmp_path)
+    port = free_port()
+    cluster = Cluster(tmp_path)
     # Only a connection that carries the snapshot reaches this offset.
     with CorruptingProxy(port, offset=100_000, times=2) as proxy:
         try:

@@ -46,7 +46,8 @@ def fill_disk(nodes: AdminCluster, connection: Any, *words: str) -> int:
 
     Return the number of inserted rows.
     """
-    number, victim = 0, nodes.processes[3]
+    number = 0
+    victim = nodes.processes[3]
     nodes.node(3).expect_errors("disk is full|disk I/O error|No space left|File too large")
     nodes.node(3).expect_exit(1)
     while " CRITICAL " not in nodes.log(3):

@@ -50,7 +50,8 @@ def create_tables(connection: raftsql.Connection) -> None:
 
 
 def test_reads_fall_back_while_node_is_down_and_return_afterward(cluster):
-    leader, learner = cluster.bootstrap(), start_learner(cluster)
+    leader = cluster.bootstrap()
+    learner = start_learner(cluster)
     with connect(learner, leader.url) as reader, connect(learner, leader.url) as writer:
         create_tables(writer)
         reader.create_function("twice", 1, lambda value: 2 * value)
@@ -120,7 +121,8 @@ def test_idle_result_on_the_node_does_not_pause_local_reads(cluster):
         result = remote.execute(endless)
         for _ in range(4):
             local.execute(WAL_WRITE)
-        status, versions = node.directory / STATUS_FILE, set()
+        status = node.directory / STATUS_FILE
+        versions = set()
         wait_until(lambda: versions.add(status.read_bytes()) or len(versions) > 3, "new statuses")
         assert read_locally(local, QUERY) == [(1,)]
         assert wal_bytes(node) > PAUSE_WAL_BYTES

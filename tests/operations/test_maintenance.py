@@ -60,7 +60,8 @@ def test_vacuum_runs_once_on_each_node_in_turn(
     gated: GatedCluster, threads: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftsql.progress")
-    first_leader, order = gated.leader(), list[int]()
+    first_leader = gated.leader()
+    order = list[int]()
     with closing(gated.connect()) as connection:
         connection.executescript("CREATE TABLE junk AS SELECT zeroblob(6000000); DROP TABLE junk")
         gated.close_gates(Gate.VACUUM)

@@ -155,7 +155,9 @@ def is_repaired(nodes: AdminCluster, number: int) -> bool:
 @contextmanager
 def background_requests(nodes: FaultyCluster, number: int) -> Iterator[None]:
     """Write and read through one node's HTTP port, which never redirects a client."""
-    stop, failures, client = threading.Event(), [], Client(nodes.http[number - 1])
+    stop = threading.Event()
+    failures = []
+    client = Client(nodes.http[number - 1])
 
     def run() -> None:
         try:
@@ -301,7 +303,8 @@ def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
 
 def test_only_node_continues_after_it_cannot_replay_its_own_write(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 1) as nodes:
-        database, before = nodes.data(1) / "database.db", tmp_path / "before.db"
+        database = nodes.data(1) / "database.db"
+        before = tmp_path / "before.db"
         take_snapshot(database, before, Disk())
         nodes.diverge({1: 1})
         nodes.kill(1)

@@ -216,7 +216,8 @@ def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
 
     # The old release must reject the data directory now.
     assert last.stop() == 0
-    before, last.release = last.data_files(), ROOT
+    before = last.data_files()
+    last.release = ROOT
     assert last.start().wait_for_exit() != 0
     assert "cluster version 2" in last.output().splitlines()[-1]
     assert last.data_files() == before

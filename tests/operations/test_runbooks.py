@@ -276,7 +276,8 @@ def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
 
         # Small writes are too short to be checked while they run.
         def fill(name: str) -> None:
-            sql, rows = "INSERT INTO spare VALUES (?)", [(bytes(400_000),)] * 2_000
+            sql = "INSERT INTO spare VALUES (?)"
+            rows = [(bytes(400_000),)] * 2_000
             with tenants.connect(name) as connection, pytest.raises(raftsql.Error, match="is full"):
                 list(map(partial(connection.execute, sql), rows))
 

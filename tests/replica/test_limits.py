@@ -108,7 +108,8 @@ def test_running_write_must_stay_within_its_databases_share(
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
     node = Mock(quorum_lacks_room=False)
     space = DiskSpace(tmp_path / "db", node, Condition(node))
-    space.min_free_bytes, space.shares = 160 * MIB, 4
+    space.min_free_bytes = 160 * MIB
+    space.shares = 4
     space.refresh()
     check = space.watch()
     disk.free -= (wal + used_by_others) * MIB

@@ -213,7 +213,8 @@ def test_no_pragma_changes_node_settings(cluster: Secured) -> None:
                     results.append((name, str(error)))
         return results
 
-    before, schema = settings(), contents(cluster)
+    before = settings()
+    schema = contents(cluster)
     for name in names:
         for text in (f"PRAGMA {name}", f"PRAGMA {name} = 7", f"PRAGMA {name}('orders')"):
             if name in ("user_version", "application_id") and text != f"PRAGMA {name}":
@@ -312,7 +313,8 @@ def test_rejects_restore_of_malicious_file(cluster: Secured, tmp_path: Path, nam
 def test_users_survive_restore_and_are_excluded_from_backup(
     cluster: Secured, tmp_path: Path
 ) -> None:
-    url, copy = cluster.url(cluster.port, "root"), tmp_path / "copy.db"
+    url = cluster.url(cluster.port, "root")
+    copy = tmp_path / "copy.db"
     assert raftsql("backup", str(copy), "--url", url, seconds=60).returncode == 0
     content = copy.read_bytes()
     assert b"sqlite_raftsql" not in content
@@ -326,7 +328,8 @@ def test_users_survive_restore_and_are_excluded_from_backup(
 
 
 def test_open_transaction_does_not_block_restore(cluster: Secured, tmp_path: Path) -> None:
-    url, copy = cluster.url(cluster.port, "root"), tmp_path / "copy.db"
+    url = cluster.url(cluster.port, "root")
+    copy = tmp_path / "copy.db"
     assert raftsql("backup", str(copy), "--url", url, seconds=60).returncode == 0
     with cluster.connect("ann", autocommit=False) as ann:
         ann.execute("INSERT INTO orders VALUES (90, 'held')")

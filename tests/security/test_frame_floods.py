@@ -72,7 +72,8 @@ def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
         lambda: next((node for node in target.nodes if node.is_leader()), None), "a leader"
     )
     assert leader.process is not None
-    pid, term = leader.process.pid, leader.status()["term"]
+    pid = leader.process.pid
+    term = leader.status()["term"]
     usage.reset_peaks([pid])
     before = usage.resident_mb(pid)
     yield leader

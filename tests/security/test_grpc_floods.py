@@ -99,7 +99,8 @@ def leader(target: Target) -> Iterator[Node]:
         lambda: next((node for node in nodes if node.is_leader()), None), "a leader"
     )
     assert leader.process is not None
-    pid, term = leader.process.pid, leader.status()["term"]
+    pid = leader.process.pid
+    term = leader.status()["term"]
     usage.reset_peaks([pid])
     resident_mb = usage.resident_mb(pid)
     log_bytes = target.log_bytes()
@@ -260,9 +261,14 @@ class Uploader:
         self._h2.initiate_connection()
         self._unsent = dict(zip(count(1, 2), map(memoryview, bodies)))
         headers = {
-            ":method": "POST", ":scheme": "http", ":path": STATUS, ":authority": "node",
-            "te": "trailers", "content-type": "application/grpc", "authorization": login or "none",
-        } | {name.replace("_", "-"): value for name, value in more.items()}  # fmt: skip
+            ":method": "POST",
+            ":scheme": "http",
+            ":path": STATUS,
+            ":authority": "node",
+            "te": "trailers",
+            "content-type": "application/grpc",
+            "authorization": login or "none",
+        } | {name.replace("_", "-"): value for name, value in more.items()}
         for stream in self._unsent:
             self._h2.send_headers(stream, list(headers.items()))
         connection.settimeout(0.01)

@@ -88,7 +88,8 @@ class BlockedTime:
 
     def probe(self, connection: Any, **options: str) -> None:
         """Run a trivial query, and record how long it was blocked."""
-        ran, cpu_seconds = self._ran, self._node_cpu_seconds()
+        ran = self._ran
+        cpu_seconds = self._node_cpu_seconds()
         connection.execute("SELECT 1", **options).fetchall()
         self.worst = max(self.worst, min(self._ran - ran, self._node_cpu_seconds() - cpu_seconds))
 

@@ -188,7 +188,8 @@ def test_reload_with_invalid_configuration_changes_nothing(
 
 @pytest.mark.e2e
 def test_reloads_configuration_file_on_sighup(tmp_path: Path) -> None:
-    file, archive = tmp_path / "node.toml", tmp_path / "archive"
+    file = tmp_path / "node.toml"
+    archive = tmp_path / "archive"
     file.write_text("election_timeout_ms = 600\n")
     node = Node(tmp_path / "node", "--config", str(file)).start()
     try:
@@ -255,7 +256,8 @@ async def test_feeds_watchdog_while_database_opens(
     receiver, address = notify_socket()
     monkeypatch.setenv("NOTIFY_SOCKET", address)
     monkeypatch.setenv("WATCHDOG_USEC", "20000")
-    server, received = create_server(tmp_path), []
+    server = create_server(tmp_path)
+    received = []
 
     def open_slowly(datadir: DataDir) -> None:
         datadir.close()

@@ -42,7 +42,8 @@ def activity(url: str, state: str) -> dict[str, Any]:
 
 
 def test_sums_statements_over_nodes_and_marks_scans(nodes: AdminCluster) -> None:
-    select, update = 'SELECT * FROM t WHERE "b" = ?', "UPDATE t SET a = ? WHERE b = ?"
+    select = 'SELECT * FROM t WHERE "b" = ?'
+    update = "UPDATE t SET a = ? WHERE b = ?"
     with closing(nodes.connect()) as connection:
         connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
         assert nodes.run("statements", "--reset").code == 0

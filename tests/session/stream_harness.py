@@ -104,9 +104,14 @@ class StreamHarness:
         service = self.service = FakeClientService(stage)
         forwarder: Any = service
         context = StreamContext(
-            service.database, service.authenticator, service.admission, service.quotas, forwarder,
-            service.request_metrics, None,
-        )  # fmt: skip
+            service.database,
+            service.authenticator,
+            service.admission,
+            service.quotas,
+            forwarder,
+            service.request_metrics,
+            None,
+        )
         self.stream = ClientStream(context, caller)
         self._id = 0
 

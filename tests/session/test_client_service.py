@@ -126,7 +126,8 @@ async def connect(service: ClientService, *, node: int = 0) -> FakeConnection:
 
     If `node` is given, the connection identifies itself as that node instead of as a client.
     """
-    wire, proof = FakeConnection(service, is_node=bool(node)), service.authenticator.secret.proof
+    wire = FakeConnection(service, is_node=bool(node))
+    proof = service.authenticator.secret.proof
     hello = frames.Hello(frames.PROTOCOL, token=proof, forwarded=True, node=node) if node else None
     wire.send_bytes(greeting(hello))
     assert isinstance(await wire.next(), frames.Welcome)
@@ -372,7 +373,8 @@ async def test_floods_share_one_time_slice_per_iteration_of_the_loop(
 async def test_large_message_is_received_over_several_loop_iterations(
     service: ClientService,
 ) -> None:
-    wire, size = await connect(service), client_connection.PACED_READ_BYTES
+    wire = await connect(service)
+    size = client_connection.PACED_READ_BYTES
     body = encode(Statement("SELECT length(?)", [bytes(5 * size)]))
     data = frames.encode_message([frames.Run(1, frames.Work.EXECUTE, body)])
     for start in range(0, len(data), size):

@@ -270,7 +270,8 @@ def test_rejects_watch_with_oversized_names(harness: StreamHarness) -> None:
 
 
 def test_retry_gets_first_result_when_disks_are_full(harness: StreamHarness) -> None:
-    insert, session = "INSERT INTO t (y) VALUES (1)", harness.stage.session()
+    insert = "INSERT INTO t (y) VALUES (1)"
+    session = harness.stage.session()
     first = harness.execute(insert, session=session, sequence=1)
     harness.service.replica_loop.disk_space.cluster_is_low = True
     assert harness.execute(insert, session=session, sequence=1) == first == Done(1, 1)
@@ -410,7 +411,8 @@ def test_follower_forwards_writes_and_transactions(follower: StreamHarness) -> N
 
 
 def test_follower_forwards_waiting_reads_during_a_long_replay(follower: StreamHarness) -> None:
-    stage, forwarded = follower.stage, follower.service.forwarded
+    stage = follower.stage
+    forwarded = follower.service.forwarded
     index = stage.node.log.last.index + 1
     stage.io.database_paused = True
     stage.replicate(command(index, stage.node.term, "CREATE TABLE slow (x)"))
@@ -650,7 +652,8 @@ def test_cannot_hijack_session_that_is_being_opened(tmp_path: Path) -> None:
     def forged() -> Run:
         return eve.run("INSERT INTO t (y) VALUES ('eve')", session=guess, sequence=1)
 
-    opening, write = OpenWriteSession(ann.next_id(), b"ann", 60_000), forged()
+    opening = OpenWriteSession(ann.next_id(), b"ann", 60_000)
+    write = forged()
     ann.stream.receive(decode_client_frames(encode([opening])))
     (rejected,) = eve.send(write)
     (opened,) = map(decode_response, ann.received())

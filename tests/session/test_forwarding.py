@@ -107,7 +107,8 @@ Start = Callable[[], Awaitable[tuple[Leader, Upstream]]]
 
 @pytest.fixture
 async def start() -> AsyncIterator[Start]:
-    servers, upstreams = [], []
+    servers = []
+    upstreams = []
 
     async def make() -> tuple[Leader, Upstream]:
         leader = Leader()
@@ -142,7 +143,8 @@ async def test_hello_identifies_forwarding_node(start: Start) -> None:
 
 
 async def test_sends_no_request_to_leader_of_another_cluster(start: Start) -> None:
-    (leader, upstream), client = await start(), FakeClient()
+    (leader, upstream) = await start()
+    client = FakeClient()
     leader.greeting = msgspec.structs.replace(leader.greeting, cluster="c2")
     upstream.forward(run(1), client)
     await client.wait_for_responses(1)
@@ -437,7 +439,8 @@ async def test_splits_queued_requests_at_message_size_limit(
     start: Start,
 ) -> None:
     leader, upstream = await start()
-    client, body = FakeClient(), b"x" * (30 << 20)
+    client = FakeClient()
+    body = b"x" * (30 << 20)
     for number in range(1, 5):
         upstream.forward(frames.Run(number, frames.Work.EXECUTE, body), client)  # type: ignore[arg-type]
     received = await leader.wait_for_frames(5)
@@ -447,7 +450,8 @@ async def test_splits_queued_requests_at_message_size_limit(
 
 async def test_fails_requests_if_closed_before_connecting() -> None:
     """A leader change can close the connection before the task that connects has started."""
-    upstream, client = Upstream("127.0.0.1:1", lambda _: None, DIALER, "c1"), FakeClient()
+    upstream = Upstream("127.0.0.1:1", lambda _: None, DIALER, "c1")
+    client = FakeClient()
     upstream.forward(run(7), client)  # type: ignore[arg-type]
     upstream.close()
     assert await client.wait_for_responses(1) == [(7, ErrorCode.NOT_LEADER)]

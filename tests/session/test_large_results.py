@@ -57,7 +57,8 @@ def commit(client: StreamHarness, statements: int = 0) -> Any:
 @pytest.mark.parametrize("mode", [Begin.DEFERRED, Begin.IMMEDIATE, Begin.CONCURRENT])
 def test_client_writes_while_it_iterates(client: StreamHarness, mode: Begin) -> None:
     begin(client, mode)
-    page, rows = query(client), []
+    page = query(client)
+    rows = []
     assert page.cursor
     for row in rows_from(client, page):
         rows.append(row)

@@ -176,7 +176,8 @@ def test_fetch_resets_idle_timeout_of_its_own_transaction_only(
 
 
 async def test_slow_validation_delays_only_its_own_user(client: StreamHarness) -> None:
-    client.stream.forwarding_node, proceed = ForwardingNode(2), threading.Event()
+    client.stream.forwarding_node = ForwardingNode(2)
+    proceed = threading.Event()
     slow = asyncio.create_task(client.service.quotas[EVE.number].in_thread(proceed.wait))
     await asyncio.sleep(0)
     try:
@@ -210,7 +211,8 @@ async def test_write_of_read_only_user_is_not_parsed(
 def test_read_only_user_cannot_append_to_the_log(stage: ReplicaHarness) -> None:
     stage.lose_leadership()
     stage.lead()
-    reader, last = logged_in(REA, stage), stage.node.log.last
+    reader = logged_in(REA, stage)
+    last = stage.node.log.last
     for frame in (
         Commit(100, 5, session=1, sequence=1),
         reader.run(INSERT, max_term=last.term - 1),

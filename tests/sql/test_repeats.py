@@ -41,7 +41,8 @@ def test_all_lengths_share_one_validation_and_one_normalized_text(
 
 @each_list
 def test_rejects_forbidden_call_inside_list(template: str, separator: str, item: str) -> None:
-    cache, items = StatementCache(), [item] * 200
+    cache = StatementCache()
+    items = [item] * 200
     cache.get(template.format(separator.join(items)))
     items[100] = item.replace("?", "load_extension(?)", 1)
     text = template.format(separator.join(items))
@@ -58,7 +59,8 @@ def test_repeats_count_toward_token_limit(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize("mode", Mode)
 def test_result_equals_that_of_whole_text(mode: Mode) -> None:
-    rng, cache = Random(0), StatementCache(mode)
+    rng = Random(0)
+    cache = StatementCache(mode)
     noise = ["''", '""', "``", "[]", "()", ("/*", "*/"), ("--", "\n"), ("$a", "1"), ";\0", "' "]
     for _ in range(200):
         template, separator, item = rng.choice(LISTS)

@@ -143,7 +143,8 @@ async def test_unknown_outcome_is_not_retried(aengine: AsyncEngine) -> None:
 
 def test_timed_out_transaction_is_not_retried() -> None:
     with Nodes(1, *slow_transaction.FLAGS) as nodes:
-        engine, stall = create_engine(nodes.url), slow_transaction.Stall(nodes.url)
+        engine = create_engine(nodes.url)
+        stall = slow_transaction.Stall(nodes.url)
 
         def work(connection: Any) -> None:
             connection.execute(text("CREATE TABLE t(a)"))

@@ -113,9 +113,14 @@ class Node:
     def introduce(self) -> wire.Introduction:
         me = self.me
         return wire.Introduction(
-            cluster=me.cluster, node=me.node, identity=me.identity, address=me.address,
-            fingerprint=me.fingerprint, expects=3, leader="somewhere:1",
-        )  # fmt: skip
+            cluster=me.cluster,
+            node=me.node,
+            identity=me.identity,
+            address=me.address,
+            fingerprint=me.fingerprint,
+            expects=3,
+            leader="somewhere:1",
+        )
 
     async def join(self, request: wire.JoinRequest) -> wire.JoinResponse:
         self._note("join", request)

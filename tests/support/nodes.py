@@ -155,9 +155,13 @@ def raftsql(
         return fork_server.run([*PROGRAM, *arguments], stdin, environment, seconds)
     return subprocess.run(
         [*PROGRAM, *arguments],
-        capture_output=True, text=True, timeout=seconds, check=False, env=environment,
+        capture_output=True,
+        text=True,
+        timeout=seconds,
+        check=False,
+        env=environment,
         input=stdin,
-    )  # fmt: skip
+    )
 
 
 class Node:

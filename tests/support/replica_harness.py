@@ -361,7 +361,8 @@ class ReplicaHarness:
 
         The replica starts the write in the next iteration of its loop.
         """
-        reply, statement = RecordingReply(), Statement(sql, list(parameters))
+        reply = RecordingReply()
+        statement = Statement(sql, list(parameters))
         body = encode(statement)
         self.replica.write(Write(CommandKind.WRITE, body, reply, statement=statement, **fields))
         return reply

@@ -189,7 +189,8 @@ async def _file(
 
 async def archive(request: ConsoleRequest) -> Response:
     """Return the archive's time range and its latest writes, optionally for one table only."""
-    archiver, table = request.console.host.archiver, request.http.query_params.get("table", "")
+    archiver = request.console.host.archiver
+    table = request.http.query_params.get("table", "")
     if archiver is None:
         raise HttpError(409, "conflict", "the cluster has no archive; set archive_to to enable it")
     with request.console.admin.counted():
@@ -198,8 +199,10 @@ async def archive(request: ConsoleRequest) -> Response:
 
 async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
     """Search the archive one segment at a time. Reads run in threads, since storage may be slow."""
-    deadline, is_complete = monotonic() + HISTORY_SECONDS, True
-    since_ms, logged = 0, list[LoggedWrite]()
+    deadline = monotonic() + HISTORY_SECONDS
+    is_complete = True
+    since_ms = 0
+    logged = list[LoggedWrite]()
     try:
         thread = DaemonThreads("history")
         listing = await thread.run(archiver.list_archive)

@@ -60,8 +60,10 @@ class PolledMember:
     request: asyncio.Task[None] | None = None
 
     def update(self, status: NodeStatus, seconds: float | None) -> None:
-        self.before, self.before_at = self.status, self.at
-        self.status, self.at = status, monotonic()
+        self.before = self.status
+        self.before_at = self.at
+        self.status = status
+        self.at = monotonic()
         self.latency_ms = None if seconds is None else round(seconds * 1000, 2)
 
     @property
@@ -133,7 +135,9 @@ def rates(members: Iterable[PolledMember]) -> dict[str, float | None]:
     buckets = [0] * BUCKETS
     is_known = False
     for member in members:
-        new, old, seconds = member.status, member.before, member.at - member.before_at
+        new = member.status
+        old = member.before
+        seconds = member.at - member.before_at
         if not (member.fresh and new and old and 0 < seconds < 60):
             continue
         # Check the uptime too, because a process in a container may keep its PID after a restart.
@@ -160,7 +164,8 @@ def quantile_ms(counts: list[int], fraction: float) -> float | None:
     total = sum(counts)
     if total <= 0:
         return None
-    rank, cumulative = fraction * total, 0
+    rank = fraction * total
+    cumulative = 0
     for bits, count in enumerate(counts):
         if count and cumulative + count >= rank:
             low = float(1 << bits) / 2 if bits else 0.0

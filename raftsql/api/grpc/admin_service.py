@@ -202,7 +202,8 @@ class AdminService(LeaderService):
 
     @on_leader(MAX_TRANSFER_SECONDS, repeatable=False)  # A repeated call would transfer twice.
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferResponse:
-        group, target = self.running.group, request.node
+        group = self.running.group
+        target = request.node
         if target == group.node_id:
             return admin_pb2.TransferResponse(leader=target)
         problem = "cannot transfer leadership" + (f" to node {target}" if target else "")
@@ -310,7 +311,8 @@ class AdminService(LeaderService):
         self, request: admin_pb2.RepairRequest, context: Context
     ) -> admin_pb2.RepairResponse:
         """Log an operator's choice. If there is no leader, let the stuck nodes elect one."""
-        database, files = self.running, self.attached(self._file_transfer)
+        database = self.running
+        files = self.attached(self._file_transfer)
         if not CALL.get().is_forwarded:
             statuses = await repair_service.member_statuses(database, files, elect=True)
             repair_service.check_can_keep(request.keep, statuses)

@@ -60,9 +60,15 @@ _SCAN: Final = re.compile(
 _SUBQUERY: Final = re.compile(r"(?:CO-ROUTINE|MATERIALIZE) (.+)")
 
 _SUMMED: Final = (
-    "calls", "rows", "errors", "conflicts", "total_ms", "lock_wait_ms", "lock_idle_ms",
+    "calls",
+    "rows",
+    "errors",
+    "conflicts",
+    "total_ms",
+    "lock_wait_ms",
+    "lock_idle_ms",
     "slow_path_calls",
-)  # fmt: skip
+)
 
 
 class Reporter:
@@ -76,7 +82,8 @@ class Reporter:
         response = admin_pb2.StatementsResponse()
         response.since.FromMilliseconds(table.since_ms)
         rows = sorted(table.rows.values(), key=attrgetter("seconds"), reverse=True)
-        names, deadline = await self._names(), monotonic() + PLAN_SECONDS
+        names = await self._names()
+        deadline = monotonic() + PLAN_SECONDS
         unanalyzed = await self._unanalyzed_btrees() if any(map(_is_slow, rows)) else {}
         for row in rows:
             statement = _statistics(row, printable_line(hide_quoted_strings(row.sql, names)))

@@ -147,7 +147,8 @@ class Api:
 
     async def _respond(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
         """Authenticate the caller before the body is read, and run the request."""
-        scope, headers = exchange.scope, exchange.headers
+        scope = exchange.scope
+        headers = exchange.headers
         if endpoint is STATEMENTS and scope["method"] in ("GET", "HEAD"):
             return await self._index(Request(scope))
         if scope["method"] != endpoint.method:

@@ -33,7 +33,9 @@ class Exchange:
     def __init__(
         self, sessions: SqlSessions, node: int, ended: asyncio.Event, scope: Scope, receive: Receive
     ) -> None:
-        self.sessions, self.node, self.scope = sessions, node, scope
+        self.sessions = sessions
+        self.node = node
+        self.scope = scope
         self.ended = ended
         """Set when the API stops."""
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
@@ -52,14 +54,16 @@ class Exchange:
 
     def identify(self, caller: Caller | None) -> None:
         """Record the authenticated caller. Call this before reading the body."""
-        self.caller, self.memory = caller, self.sessions.reservation(caller)
+        self.caller = caller
+        self.memory = self.sessions.reservation(caller)
 
     def open_session(self, key: bytes | None = None) -> SqlSession:
         return self.use(self.sessions.open(self.caller, "http", key))
 
     def use(self, session: SqlSession) -> SqlSession:
         """Record that the request runs in `session`, and return the session."""
-        self._session, session.may_have_written = session, False
+        self._session = session
+        session.may_have_written = False
         return session
 
     async def body(self, kind: Any) -> Any:

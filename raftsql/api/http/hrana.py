@@ -407,7 +407,8 @@ async def _execute(exchange: Exchange, session: SqlSession, statement: Stmt) -> 
     prepared = await _prepare(session, statement)
     if statement.want_rows is False:
         async with await session.stream(prepared) as rows:
-            summary, chunks = rows.summary, list[bytes]()
+            summary = rows.summary
+            chunks = list[bytes]()
     else:
         summary, chunks = await session.execute(prepared, rows_json, exchange.memory)
     return {"cols": _columns(summary), "rows": json_array(chunks)} | _effects(summary)
@@ -472,7 +473,8 @@ async def _describe(session: SqlSession, sql: str) -> dict[str, Any]:
             query = f"SELECT * FROM (\n{body}\n) LIMIT 0"
         elif not traits.reads:
             await session.run(f"EXPLAIN QUERY PLAN {body}", nulls)
-            query, nulls = await session.parser.run(len(sql), partial(_returning_query, body)), []
+            query = await session.parser.run(len(sql), partial(_returning_query, body))
+            nulls = []
         if query:
             columns = _columns(await session.run(query, nulls))
     return {
@@ -486,7 +488,9 @@ async def _describe(session: SqlSession, sql: str) -> dict[str, Any]:
 def _returning_query(sql: str) -> str:
     """Return a query with the same columns as a write's RETURNING clause, or "" if it has none."""
     tokens = tokenize(sql)
-    depth, table, returning = 0, "", 0
+    depth = 0
+    table = ""
+    returning = 0
     for position, token in enumerate(tokens):
         if token.kind is OPERATOR:
             depth += (token.key == "(") - (token.key == ")")

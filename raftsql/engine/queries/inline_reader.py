@@ -67,7 +67,8 @@ class _QueryBudget:
         self._steps = self._pages = self._deadline = inf
 
     def start(self) -> None:
-        self._steps, self._pages = MAX_PLAIN_STEPS, MAX_PAGES
+        self._steps = MAX_PLAIN_STEPS
+        self._pages = MAX_PAGES
         self._deadline = self._clock() + MAX_SECONDS
 
     def lift(self) -> None:

@@ -317,7 +317,8 @@ class QueryWorker:
             traceback.print_exc()
             outcome = internal_failure(error)
         self._release_if_unused(request.view)
-        view, is_usable = self.views.get(request.view), not is_out_of_memory(outcome)
+        view = self.views.get(request.view)
+        is_usable = not is_out_of_memory(outcome)
         held = self._held_bytes()
         cached = apsw.memory_high_water() - held
         if view is None or view.position is None:

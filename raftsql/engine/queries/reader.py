@@ -292,7 +292,8 @@ class Reader:
 
         An SQL error is returned as `Failed`, because the user's schema can cause such errors.
         """
-        self._expired, self._internal = None, True
+        self._expired = None
+        self._internal = True
         try:
             return job(self.connection)
         except apsw.Error as error:
@@ -345,7 +346,8 @@ class Reader:
 
         This method opens a read view, so call `end_transaction` when the result has been read.
         """
-        self._counters, self._expired = counters, limits.expired
+        self._counters = counters
+        self._expired = limits.expired
         try:
             if permissions is not None:
                 return self._first_restricted(permissions, sql, parameters, limits)
@@ -387,7 +389,8 @@ class Reader:
         problem = permissions.denial_reason(joined, self._schema.grant_tables)
         if problem is not None:
             return Failed(ErrorCode.PERMISSION_DENIED, 0, problem)
-        self._permissions, self._denial = permissions, None
+        self._permissions = permissions
+        self._denial = None
         try:
             page = self._execute(sql, parameters, limits, schema_is_fixed=True)
         finally:

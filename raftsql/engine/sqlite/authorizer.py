@@ -188,7 +188,8 @@ class Authorizer:
         if not self.compiling:  # The observations belong to another statement.
             self.restructures = False
         self.compiling = self.has_touched_schema = False
-        self.runs_query, self.rejection = is_query, None
+        self.runs_query = is_query
+        self.rejection = None
 
     @contextmanager
     def disabled(self) -> Iterator[None]:
@@ -210,7 +211,8 @@ class Authorizer:
         """Authorize one action of a client's statement, on the leader or in a replay."""
         if self.mode is AuthorizerMode.INTERNAL:
             return OK
-        name, through = fold_name(first or ""), None if source is None else fold_name(source)
+        name = fold_name(first or "")
+        through = None if source is None else fold_name(source)
         if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
             return IGNORE  # Statistics of full-text segments would differ between nodes.
         if self.mode is AuthorizerMode.REPLAY:

@@ -71,7 +71,8 @@ class ClockVFS(apsw.VFS):
                 return apsw.SQLITE_CANTOPEN
 
         self._open_file = _Open(open_file)  # The structure doesn't keep the callback alive.
-        own.szOsFile, own.xOpen = inherited.szOsFile, self._open_file
+        own.szOsFile = inherited.szOsFile
+        own.xOpen = self._open_file
 
     def xCurrentTimeInt64(self) -> int:
         return UNIX_EPOCH_JULIAN_MS + self.clock_ms

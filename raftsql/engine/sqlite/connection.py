@@ -104,14 +104,16 @@ class PinnedEnvironment(FunctionHost):
     def set(self, clock_ms: int, seed: int) -> None:
         """Set the clock, and restart the random numbers from `seed`."""
         self.vfs.clock_ms = clock_ms
-        self._seed, self._random = seed, None
+        self._seed = seed
+        self._random = None
 
     def next_seed(self) -> None:
         """Restart the random numbers for the next statement of a script.
 
         A replay skips the script's queries, which must therefore not affect later numbers.
         """
-        self._seed, self._random = self._seed + 1, None
+        self._seed = self._seed + 1
+        self._random = None
 
     @property
     def seed(self) -> int:

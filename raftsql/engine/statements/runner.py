@@ -136,7 +136,8 @@ class _Result:
         self._size = 0
 
     def fetch(self, cursor: apsw.Cursor, statement: CompiledStatement) -> None:
-        columns, is_query = statement.columns, statement.effects.is_query
+        columns = statement.columns
+        is_query = statement.effects.is_query
         if columns is None:
             return
         too_large = READ_RESULT_TOO_LARGE if is_query else WRITE_RESULT_TOO_LARGE
@@ -161,7 +162,8 @@ class _Result:
             cursor.execute("")  # Reset an unfinished statement, which would block others.
 
     def discard_rows(self) -> None:
-        self.rows, self._size = [], 0
+        self.rows = []
+        self._size = 0
 
 
 class Statements:
@@ -224,7 +226,8 @@ class Statements:
         try:
             return self.connection.execute(sql, bindings, can_cache=can_cache).fetchall()
         finally:
-            self._authorizer.mode, self._interrupter.is_paused = mode, was_paused
+            self._authorizer.mode = mode
+            self._interrupter.is_paused = was_paused
 
     # Requests. Each runs with its sender's permissions, and starts from the sender's counters.
 
@@ -261,7 +264,8 @@ class Statements:
     def script(self, statements: Iterable[Statement], sender: Sender) -> Done:
         """Run several statements as one autocommit write, and return the sum of their changes."""
         self._start_request(sender.counters)
-        changes, rowid = NO_COUNT, sender.counters.last_insert_rowid
+        changes = NO_COUNT
+        rowid = sender.counters.last_insert_rowid
         for item in statements:
             result = _Result()
             statement = self._run(item.sql, item.parameters, sender, result)
@@ -286,7 +290,8 @@ class Statements:
             statement = self._run(request.sql, request.parameters, sender, result)
             rowid = self.connection.last_insert_rowid()
             return result.stored or self._done(statement, result, rowid)
-        rows, remaining = request.many.rows, iter(request.many.rows)
+        rows = request.many.rows
+        remaining = iter(request.many.rows)
         if not rows:
             return Done(0, sender.counters.last_insert_rowid)
         try:
@@ -307,18 +312,27 @@ class Statements:
         """Describe the last request for a replay."""
         effects = self._effects[:1] if work is Work.MANY else self._effects  # One row for all.
         counters = self._first_counters if self._uses_counters else None
-        clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
+        clock_ms = self._pinned.vfs.clock_ms
+        digest = self.rows.digest
         return LoggedRequest(
-            work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed,
+            work,
+            Raw(body),
+            clock_ms,
+            self._first_seed,
+            digest,
+            effects,
+            counters,
+            failed,
             huge_row=self.rows.huge_row,
-        )  # fmt: skip
+        )
 
     def _start_request(self, counters: Counters) -> None:
         self.counters.load(counters)
         self.rows.reset()
         self._effects = []
         self.has_effect = self._uses_counters = self._is_denied = False
-        self._first_counters, self._first_seed = counters, self._pinned.seed
+        self._first_counters = counters
+        self._first_seed = self._pinned.seed
 
     def _done(self, statement: CompiledStatement, result: _Result, rowid: int) -> Done:
         changes = result.changes if statement.effects.changes_rows else NO_COUNT
@@ -343,7 +357,8 @@ class Statements:
     def _run_row(
         self, sql: str, parameters: Parameters, sender: Sender, result: _Result
     ) -> CompiledStatement:
-        compiler, user = self.compiler, sender.user
+        compiler = self.compiler
+        user = sender.user
         cached = compiler.lookup(sql, user)
         if cached is None:
             # The hook affects the bytecode, so it must be the same as in a replay.
@@ -364,7 +379,8 @@ class Statements:
             self._start(cached)
             cursor = self.cursor.execute(sql, parameters, can_cache=not cached.effects.uses_views)
             result.fetch(cursor, cached)
-        schema_before, effects = self.schema, self._finish()
+        schema_before = self.schema
+        effects = self._finish()
         if effects.changes_schema:
             self.state.check_schema(sql, schema_before)
         elif cached is None and not effects.moves_savepoints:
@@ -439,7 +455,8 @@ class Statements:
         self, sql: str, rows: Iterator[Any], statement: CompiledStatement, result: _Result
     ) -> None:
         """Run a statement for the remaining rows of parameters with `executemany`."""
-        changes, counters = self.connection.changes, self.counters
+        changes = self.connection.changes
+        counters = self.counters
 
         def counted() -> Iterator[Any]:
             for row in rows:

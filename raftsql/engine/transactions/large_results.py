@@ -64,15 +64,19 @@ def store(
     users = list(_spools.values())
     if share_left(users.count(user) if user else 0, len(users), MAX_OPEN_RESULTS) <= 0:
         raise StatementFailure(_TOO_MANY_RESULTS, ran=False)
-    spool, digest, page_count = Spool(directory), blake2b(digest_size=16), 0
+    spool = Spool(directory)
+    digest = blake2b(digest_size=16)
+    page_count = 0
     _spools[spool] = user
-    rows, has_more = LocalCursor("", columns, cursor, fetched), True
+    rows = LocalCursor("", columns, cursor, fetched)
+    has_more = True
     try:
         while has_more:
             page = rows.fill(PageLimits())
             spool.append(page.length.to_bytes(_LENGTH_BYTES), page.rows)
             digest.update(page.rows)
-            page_count, has_more = page_count + 1, page.more is not None
+            page_count = page_count + 1
+            has_more = page.more is not None
     except BaseException as error:
         spool.close()
         del _spools[spool]

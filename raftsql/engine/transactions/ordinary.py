@@ -160,18 +160,21 @@ class OpenTransaction:
         is_step: bool = False,
     ) -> Done:
         """Like `execute`, on the plain path. Raises Detour."""
-        writer, uncommitted = self._writer, self._uncommitted
+        writer = self._writer
+        uncommitted = self._uncommitted
         with writer.guard:
             self._open_plain()
             if not is_step:
                 clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
                 if uncommitted.reservations.tables:
                     statement = plain.avoid_reserved_rowids(statement, self._user)
-            plan, body = plain.plan(statement.sql, self._user), encode(statement)
+            plan = plain.plan(statement.sql, self._user)
+            body = encode(statement)
             # Only the general path can deal with the file for a large transaction's statements.
             if len(body) > MAX_PLAIN_BYTES or self.logged.size > CHUNK_BYTES - 2 * MAX_PLAIN_BYTES:
                 raise Detour(Obstacle.TOO_LARGE)
-            self._clock_ms, rowid = clock_ms, self.counters.last_insert_rowid
+            self._clock_ms = clock_ms
+            rowid = self.counters.last_insert_rowid
             is_long = self.logged.size > MAX_REPLAYED_BYTES or not self.is_plain
             # After a step has failed, its whole trial is repeated anyway.
             use_savepoint = is_long and not is_step
@@ -276,14 +279,16 @@ class OpenTransaction:
                 self.roll_back()
                 return replace(failed, ended=True)
             self._writer.use_settings(settings)
-        self._current_settings, self.is_plain = settings, False
+        self._current_settings = settings
+        self.is_plain = False
         return None
 
     def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
         return None  # The transaction keeps the lock anyway.
 
     def _run(self, statement: Statement | ExecuteMany) -> tuple[Done | Failed, _Outcome]:
-        statements, sql = self._writer.statements, statement.sql
+        statements = self._writer.statements
+        sql = statement.sql
         result: Done | Failed
         sender = Sender(self._user, self.counters, in_transaction=True)
         try:
@@ -362,7 +367,8 @@ class OpenTransaction:
         assert self._command is None, "the transaction is committed"
         if self.aborted:
             return ABORTED
-        uncommitted, writer = self._uncommitted, self._writer
+        uncommitted = self._uncommitted
+        writer = self._writer
         with writer.guard:
             if failed := self.open(check):
                 return failed
@@ -392,7 +398,8 @@ class OpenTransaction:
 
         Unlike `roll_back`, this doesn't unwind the commands below the transaction.
         """
-        self.aborted, self._uncommitted.transaction = True, None
+        self.aborted = True
+        self._uncommitted.transaction = None
         plain.undo_trial()
 
     def roll_back(self) -> None:
@@ -403,7 +410,8 @@ class OpenTransaction:
         uncommitted = self._uncommitted
         self.logged.close()
         if uncommitted.transaction is self:
-            self.aborted, uncommitted.transaction = True, None
+            self.aborted = True
+            uncommitted.transaction = None
             has_changes = self.logged or self._writer.statements.outer_savepoint.is_open
             if has_changes or not uncommitted.executed or self._writer.must_reconnect:
                 uncommitted.unwind()

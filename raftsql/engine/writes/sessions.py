@@ -363,7 +363,8 @@ class WriteSessions:
             self._unused_rows.append(self._newest.key)
         for client in self._pin(index, unsaved, self.unsaved_bytes):
             self._drop_acknowledged(client)
-        self.unsaved, self.unsaved_bytes = [], 0
+        self.unsaved = []
+        self.unsaved_bytes = 0
         # Delete rows first, so that the new row reuses their pages instead of allocating others.
         if self._unused_rows:
             for key in self._unused_rows:
@@ -398,7 +399,8 @@ class WriteSessions:
     def _drop_acknowledged(self, client: WriteSession) -> None:
         """Discard a session's acknowledged results, and release the rows that it no longer
         needs."""
-        acknowledged, results = client.acknowledged, client.results
+        acknowledged = client.acknowledged
+        results = client.results
         if acknowledged == client.dropped_upto:
             return
         if acknowledged - client.dropped_upto <= len(results):
@@ -506,7 +508,8 @@ def _memory_of(records: Iterable[Record]) -> int:
 
 def _acknowledged_bytes(client: WriteSession, acknowledged: int) -> int:
     """Return the memory that is freed when a session acknowledges results up to `acknowledged`."""
-    results, first = client.results, client.acknowledged + 1
+    results = client.results
+    first = client.acknowledged + 1
     numbers = range(first, acknowledged + 1) if acknowledged - first < len(results) else results
     size = 0
     for number in numbers:

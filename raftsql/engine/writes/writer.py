@@ -240,7 +240,8 @@ class Writer:
         transaction. Switching is safe because no command leaves an unresolved violation, and
         foreign keys can't be switched within a client's transaction.
         """
-        statements, config = self.statements, self.connection.config
+        statements = self.statements
+        config = self.connection.config
         settings = int(settings) & SETTINGS_MASK
         changed = _PRAGMAS if self.settings == UNSET else settings ^ self.settings
         if changed & _PRAGMAS:
@@ -258,7 +259,8 @@ class Writer:
     @property
     def must_commit(self) -> bool:
         """Whether the SQLite transaction must end before the next command can be executed."""
-        statements, recorder = self.statements, self.recorder
+        statements = self.statements
+        recorder = self.recorder
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
             or self.must_reconnect
@@ -283,7 +285,8 @@ class Writer:
 
     def recovery(self, *, keep: bool = True) -> Recovery:
         """Decide how to continue after a request. `keep` is whether its changes are to be kept."""
-        connection, statements = self.connection, self.statements
+        connection = self.connection
+        statements = self.statements
         # SQLite rolls back after some errors, and rejects all writes after SQLITE_CORRUPT. An
         # interrupt may also affect later statements (see `roll_back`).
         if not connection.in_transaction or connection.is_interrupted:
@@ -346,7 +349,8 @@ class Writer:
     def end_history(self, index: int, seed: int) -> None:
         """Invalidate change feed positions before `index`, because entries may have been lost."""
         begin_history(self.connection, index, self.clock_ms, seed)
-        self.watched, self.recorder = watched(self.connection), None
+        self.watched = watched(self.connection)
+        self.recorder = None
 
     def commit(self, last: Entry | Position) -> None:
         """Commit the open transaction, and record `last` as the applied position."""

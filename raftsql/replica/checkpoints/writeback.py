@@ -56,7 +56,8 @@ class Writeback:
                 platform.write_back(self._descriptor, 0, os.fstat(self._descriptor).st_size)
 
     def _write_in_steps(self, descriptor: int) -> None:
-        offset, size = 0, os.fstat(descriptor).st_size
+        offset = 0
+        size = os.fstat(descriptor).st_size
         while offset < size and not self.is_cancelled:
             offset = platform.write_back(descriptor, offset, STEP_BYTES)
 

@@ -106,7 +106,9 @@ class LogCompaction:
             self._fail(error)
 
     def _discard(self, copied: Copied) -> None:
-        raft_log, journal, limits = self._node.log, self._journal, self.limits
+        raft_log = self._node.log
+        journal = self._journal
+        limits = self.limits
         durable = min(copied.durable.index, raft_log.applied, raft_log.stored)
         size_cutoff = journal.first_within(limits.max_bytes // 4) - 1
         upto = min(durable, max(durable - limits.tail_entries, size_cutoff))

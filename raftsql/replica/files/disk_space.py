@@ -92,8 +92,9 @@ class DiskSpace:
             log.warning(
                 "the disk of %s is almost full: %d MiB are free. Writes are rejected when most"
                 " nodes have less than min_free_bytes. Free some disk space",
-                self._database.parent, self.free_bytes >> 20,
-            )  # fmt: skip
+                self._database.parent,
+                self.free_bytes >> 20,
+            )
         self._condition.set(Limitation.LOW_ON_DISK, is_low)
         self.cluster_is_low = self._node.quorum_lacks_room
 
@@ -109,7 +110,8 @@ class DiskSpace:
     def watch(self) -> DiskCheck:
         """Return a disk space check for a write or transaction that starts executing now."""
         next_sample = time.monotonic() + SAMPLE_SECONDS
-        most_available, smallest_wal = self._available_bytes, self._wal_bytes
+        most_available = self._available_bytes
+        smallest_wal = self._wal_bytes
 
         def check(may_use_reserve: bool) -> Failed | None:
             nonlocal next_sample, most_available, smallest_wal

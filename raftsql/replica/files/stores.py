@@ -145,7 +145,8 @@ def bootstrap_branch(
 def open_node(
     config: Config, stores: Stores, *, now: int, random_below: Callable[[int], int]
 ) -> DrivenNode:
-    journal, machine = stores.journal, stores.machine
+    journal = stores.journal
+    machine = stores.machine
     return start_node(
         config,
         state=journal.state,

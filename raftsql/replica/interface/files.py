@@ -37,7 +37,8 @@ class DatabaseFiles:
         self._node: ReportInputs = replica.node
         self._now_ms = replica.io.now_ms
         self._stores = stores
-        self._installer, self._disk_space = installer, disk_space
+        self._installer = installer
+        self._disk_space = disk_space
         self.is_restoring = False
         """Whether this leader is preparing a restore, which a change of leader would abort."""
 
@@ -133,9 +134,15 @@ class Snapshots:
         wake: Callable[[], None],
         read_failed: Callable[[BaseException], None],
     ) -> None:
-        self._node, self._stores, self._installer = node, stores, installer
-        self._compaction, self._repair, self._metrics = compaction, repair, metrics
-        self._receive, self._wake, self._read_failed = receive, wake, read_failed
+        self._node = node
+        self._stores = stores
+        self._installer = installer
+        self._compaction = compaction
+        self._repair = repair
+        self._metrics = metrics
+        self._receive = receive
+        self._wake = wake
+        self._read_failed = read_failed
         self._copier = JobThread("copy")
         """The thread that copies the database. Using a single thread ensures that only one copy
         runs at a time, even if a caller is canceled."""

@@ -40,7 +40,9 @@ class RaftGroup:
     ) -> None:
         self._replica = replica
         self._node: NodeView = replica.node
-        self._proposals, self._transport, self._wake = proposals, transport, wake
+        self._proposals = proposals
+        self._transport = transport
+        self._wake = wake
         self.node_id = replica.node.id
         self.cluster_id = f"{replica.node.config.cluster:016x}"
 
@@ -170,7 +172,8 @@ class PeerInput:
     ) -> None:
         self._node: ReportInputs = replica.node
         self._now_ms = replica.io.now_ms
-        self._clock, self._wake = clock, wake
+        self._clock = clock
+        self._wake = wake
         self.receive = receive
 
     def connected(self, peer: NodeId, max_lease_ms: int) -> None:

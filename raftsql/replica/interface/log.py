@@ -33,7 +33,10 @@ class ReplicatedLog:
     def __init__(
         self, node: NodeView, stores: Stores, jobs: BackgroundJobs, compaction: LogCompaction
     ) -> None:
-        self._node, self._stores, self._jobs, self._compaction = node, stores, jobs, compaction
+        self._node = node
+        self._stores = stores
+        self._jobs = jobs
+        self._compaction = compaction
 
     @property
     def base_index(self) -> int:

@@ -45,13 +45,16 @@ class Repairs:
         self._io = replica.io
         self._repair = repair
         self._runner = runner
-        self._checksums, self._proposals, self._read_failed = checksums, proposals, read_failed
+        self._checksums = checksums
+        self._proposals = proposals
+        self._read_failed = read_failed
 
     # Comparing replicas.
 
     async def checksum(self, index: int) -> Checksum:
         """Wait for the VERIFY entry at `index`, and return its checksum. Raises NoChecksum."""
-        checksums, node = self._checksums, self._node
+        checksums = self._checksums
+        node = self._node
 
         def is_reached() -> bool:
             return checksums.has(index) or node.log.applied >= index

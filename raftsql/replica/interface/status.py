@@ -95,7 +95,8 @@ class Upkeep(Struct, kw_only=True):
 
 
 def upkeep(loop: ReplicaLoop) -> Upkeep:
-    replica, compaction = loop.replica, loop.log_compaction
+    replica = loop.replica
+    compaction = loop.log_compaction
     # The read view of a backup or a checksum holds compaction back for as long as it takes.
     must_compact = compaction.is_due and loop.installer.jobs.is_idle
     is_writing = not loop.database.is_idle or replica.scheduler.holder or replica.suspended
@@ -116,7 +117,9 @@ def _pending_checkpoint(loop: ReplicaLoop) -> int | None:
 
 def describe(loop: ReplicaLoop, awaited: str) -> DatabaseStatus:
     """Return the status. `awaited` is what a planned transfer is waiting for, if anything."""
-    status, replica, stores = loop.node.status(), loop.replica, loop.stores
+    status = loop.node.status()
+    replica = loop.replica
+    stores = loop.stores
     leader = status.membership.members.get(status.leader)
     return DatabaseStatus(
         node_id=status.node,
@@ -157,7 +160,8 @@ def _members(loop: ReplicaLoop, status: Status) -> list[MemberStatus]:
     """Return the members and their versions. On the leader, include their replication progress."""
     members = []
     for node, member in sorted(status.membership.members.items()):
-        peer, is_self = status.peers.get(node), node == status.node
+        peer = status.peers.get(node)
+        is_self = node == status.node
         release = loop.transport.releases.get(node)
         members.append(
             MemberStatus(
@@ -214,7 +218,8 @@ def _size(path: Path) -> int:
 
 
 def measure(loop: ReplicaLoop) -> dict[str, Any]:
-    node_metrics, scheduler = loop.node_metrics, loop.replica.scheduler
+    node_metrics = loop.node_metrics
+    scheduler = loop.replica.scheduler
     impairment = loop.node.impairment
     return {
         "impaired": {_reason(each): each is impairment for each in Impairment if each},
@@ -256,7 +261,8 @@ def _reason(impairment: Impairment) -> str:
 
 def unready_reason(loop: ReplicaLoop, awaited: str) -> str:
     """Return why the node can't serve, with the details that an operator needs, or ""."""
-    node, impairment = loop.node, loop.node.impairment
+    node = loop.node
+    impairment = loop.node.impairment
     if Limitation.STOPPING in loop.replica.condition:
         return "the node is stopping" + (f", and is waiting for {awaited}" if awaited else "")
     if node.removed:

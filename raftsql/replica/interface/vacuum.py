@@ -26,7 +26,9 @@ class Vacuums:
         session_expiry: WriteSessionExpiry,
         wake: Callable[[], None],
     ) -> None:
-        self._replica, self._transport, self._wake = replica, transport, wake
+        self._replica = replica
+        self._transport = transport
+        self._wake = wake
         self._session_expiry = session_expiry
         self._rounds: dict[int, VacuumRound] = {}
         self._tasks: dict[int, asyncio.Task[Finish]] = {}
@@ -45,7 +47,8 @@ class Vacuums:
         if (round_ := self._rounds.get(index)) is None:
             round_ = VacuumRound(self._replica, index, self._rounds)
             self._tasks[index] = spawn(self._run(round_))
-        round_.polled_ms, task = self._replica.io.now_ms(), self._tasks[index]
+        round_.polled_ms = self._replica.io.now_ms()
+        task = self._tasks[index]
         await asyncio.wait([task], timeout=seconds)
         if not task.done():
             raise RequestError(ErrorCode.IN_PROGRESS, f"VACUUM: {round_.progress}")

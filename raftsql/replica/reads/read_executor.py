@@ -168,8 +168,10 @@ class ReadExecutor:
             self._next_warning = self._loop.time() + WARNING_SECONDS
             log.warning(
                 "%d reads are waiting, because %s. `raftsql status --activity` lists the open"
-                " transactions", waiting, TOO_MANY_HELD,
-            )  # fmt: skip
+                " transactions",
+                waiting,
+                TOO_MANY_HELD,
+            )
 
     def _reject(self, reads: list[Read], error: ReadBusy | FatalReadError) -> None:
         error_code = ErrorCode.OVERLOADED

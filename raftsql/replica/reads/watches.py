@@ -138,7 +138,8 @@ class Watches:
         """
         if self._replica.suspended:
             return True
-        watched, machine = self._watched, self._stores.machine
+        watched = self._watched
+        machine = self._stores.machine
         if since is None or watched.until_ms - machine.clock_ms < RETENTION_MS // 2:
             return True
         return self._is_ahead(since)
@@ -161,7 +162,8 @@ class Watches:
 
     def _record_for(self, poll: Poll) -> None:
         """On the leader, start or extend the recording of changes, and then continue `poll`."""
-        node, access = self._replica.node, self._stores.machine.access
+        node = self._replica.node
+        access = self._stores.machine.access
         knows_grants = node.log.term(node.log.applied) == node.term
         failed = permission_error(access, poll.user, node.log.last.index, poll.wanted)
         if failed is not None and knows_grants:
@@ -292,7 +294,8 @@ class Watches:
             if self._remove(poll):
                 poll.reply.result(encode(found), 0)
             return
-        poll.index, poll.is_new = found.upto, False
+        poll.index = found.upto
+        poll.is_new = False
         if (found.commits != NO_CHANGES or poll.since is None) and self._remove(poll):
             poll.reply.changes(f"{poll.history}-{found.upto}", found.commits)
 

@@ -377,7 +377,8 @@ class WorkerPool:
         return share_left(own if self._access().is_enabled else 0, total, limit) > 0
 
     def _start(self, job: _Job) -> None:
-        read, view = job.read, job.view
+        read = job.read
+        view = job.view
         if view.host is None:
             view.host = self._choose_host(view.user)
             view.host.views[view] = None
@@ -434,7 +435,8 @@ class WorkerPool:
         """Handle a worker's response to its running job."""
         host = self._hosts[worker]
         job = self._running.pop(host)
-        view, outcome = job.view, response.outcome
+        view = job.view
+        outcome = response.outcome
         has_grown = response.memory_bytes + response.cache_bytes > host.total_bytes
         view.memory_bytes += response.memory_bytes - host.memory_bytes
         host.memory_bytes = response.memory_bytes
@@ -504,7 +506,9 @@ class WorkerPool:
             self._at_limit.add(job)
 
     def _deliver(self, job: _Job, outcome: Rows | Failed) -> None:
-        read, view, cursor = job.read, job.view, None
+        read = job.read
+        view = job.view
+        cursor = None
         if isinstance(outcome, Failed):
             page: Page | Failed = outcome
         else:
@@ -677,7 +681,8 @@ class WorkerPool:
 
     def _take_jobs(self, view: ReadView) -> list[_Job]:
         """Stop a read view's jobs, and return those whose clients still need a response."""
-        first, host = view.jobs[0], view.host
+        first = view.jobs[0]
+        host = view.host
         unfinished = [job for job in view.jobs if job.kill_at_ms is None]
         view.jobs.clear()
         self._withdraw(first)

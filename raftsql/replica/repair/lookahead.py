@@ -55,7 +55,9 @@ class Lookahead:
         """
         if applied != self._start or not self.index:
             self._start = self.index = applied
-            self.access, self.choice, self.statement = access, None, ""
+            self.access = access
+            self.choice = None
+            self.statement = ""
         log = self._log
         if self.index < log.committed:
             entries = log.slice(
@@ -68,9 +70,11 @@ class Lookahead:
         return self.index >= log.committed
 
     def _examine(self, entry: Entry) -> None:
-        kind, body = kind_of(entry.payload), memoryview(entry.payload)[HEADER_BYTES:]
+        kind = kind_of(entry.payload)
+        body = memoryview(entry.payload)[HEADER_BYTES:]
         if kind is CommandKind.KEEP_DATA:
-            self.choice, self.last_change = Choice(entry.index, decode_number(body)), entry.index
+            self.choice = Choice(entry.index, decode_number(body))
+            self.last_change = entry.index
         elif kind is CommandKind.ACCESS:
             user = user_of(header_of(entry.payload).settings)
             with suppress(InvalidAccessChange, msgspec.MsgspecError):  # The change has no effect.

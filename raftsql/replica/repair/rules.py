@@ -144,17 +144,25 @@ class Repair:
     @property
     def access(self) -> Access:
         """The current users and grants, including changes that this node could not apply."""
-        machine, lookahead = self._replica.io.machine, self.lookahead
+        machine = self._replica.io.machine
+        lookahead = self.lookahead
         return lookahead.access if lookahead.index > machine.applied.index else machine.access
 
     def status(self) -> RepairStatus:
         machine = self._replica.io.machine if self.fault is None else self._faulty
-        record, health = self._record, self._replica.health
+        record = self._record
+        health = self._replica.health
         return RepairStatus(
-            self._node.id, machine.applied.index, health, max(record.copied, record.keep_until),
-            machine.kept_index, self._node.log.committed, self.reason,
-            self.lookahead.statement if health is Health.STUCK else "", tuple(machine.discarded),
-        )  # fmt: skip
+            self._node.id,
+            machine.applied.index,
+            health,
+            max(record.copied, record.keep_until),
+            machine.kept_index,
+            self._node.log.committed,
+            self.reason,
+            self.lookahead.statement if health is Health.STUCK else "",
+            tuple(machine.discarded),
+        )
 
     # Detecting faults.
 
@@ -166,7 +174,8 @@ class Repair:
             return self.fault_of_corruption(error)
         if not (self._has_peers or isinstance(error, Diverged)):
             return None
-        applied, applying = self._replica.io.machine.applied.index, self._node.applying_index
+        applied = self._replica.io.machine.applied.index
+        applying = self._node.applying_index
         if applying > applied:
             self._record.failed = applying
             if self._failed_after == applied:
@@ -186,7 +195,8 @@ class Repair:
 
     def handle_report(self, report: Report) -> Fault | None:
         """Record the result of a comparison, and return the new fault that it implies, if any."""
-        index, machine = report.position, self._replica.io.machine
+        index = report.position
+        machine = self._replica.io.machine
         if report.differing:
             self.differed_at = max(self.differed_at, index)
         is_outdated = index <= max(self._record.copied, machine.kept_index)
@@ -202,7 +212,8 @@ class Repair:
         """Stop applying entries and serving requests."""
         self.count += 1
         self._faulty = self._replica.io.machine
-        self.fault, self._has_source = fault, fault.health is Health.DAMAGED
+        self.fault = fault
+        self._has_source = fault.health is Health.DAMAGED
         self._replica.suspend(self.reason, fault.health)
 
     def read_ahead(self) -> bool:
@@ -233,7 +244,8 @@ class Repair:
 
     def next_action(self, statuses: Collection[RepairStatus], now_ms: int) -> Action:
         """Return the next action, given the statuses of the polled nodes that responded."""
-        fault, choice = self.fault, self.lookahead.choice
+        fault = self.fault
+        choice = self.lookahead.choice
         assert fault is not None, "no repair is in progress"
         if fault.health is Health.REOPENING:
             return Reopen()
@@ -297,7 +309,9 @@ class Repair:
 
     def finish(self, now_ms: int, *, was_replaced: bool) -> None:
         """Resume applying entries and serving requests, after the database has been reopened."""
-        self.fault, self.blocked_by, self._has_source = None, "", False
+        self.fault = None
+        self.blocked_by = ""
+        self._has_source = False
         if was_replaced:
             is_consecutive = now_ms - self._replaced_ms < CONSECUTIVE_MS
             doubled = 2 * self._backoff_ms if is_consecutive else 0

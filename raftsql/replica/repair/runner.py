@@ -96,7 +96,8 @@ class RepairRunner:
         return True
 
     async def _run(self) -> None:
-        faulty, action = self._stores.machine, None
+        faulty = self._stores.machine
+        action = None
         try:
             await self._close_database()
             await self._database.run(self._stores.save_repair_record)
@@ -162,7 +163,8 @@ class RepairRunner:
         raise FileMissing("; ".join(problems) or "no other node to copy the database from")
 
     async def _wait_until_committed(self, index: int) -> None:
-        raft_log, give_up_ms = self._replica.node.log, self._now_ms() + COMMITTED_SECONDS * 1000
+        raft_log = self._replica.node.log
+        give_up_ms = self._now_ms() + COMMITTED_SECONDS * 1000
         while raft_log.committed < index and self._stores.machine.is_stopped:
             if self._now_ms() > give_up_ms:
                 raise FileMissing(f"this node has not learned that entry {index} is committed")

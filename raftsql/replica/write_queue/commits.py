@@ -129,7 +129,8 @@ class PendingCommits:
             return self._proposer.is_drained
         if self._deferred_at is not None and self._node.now - self._deferred_at >= DRAIN_AFTER_MS:
             return False
-        newest, uncommitted = self._commits[-1], self._io.machine.uncommitted
+        newest = self._commits[-1]
+        uncommitted = self._io.machine.uncommitted
         return (
             len(self._commits) < MAX_PENDING_COMMITS
             and newest.settings == settings
@@ -150,7 +151,8 @@ class PendingCommits:
         `writes` has one item for each command. If Raft rejects the proposal, return the error. The
         caller must then roll `commands` back.
         """
-        log, waiting = self._node.log, self._lock.waiting_transactions
+        log = self._node.log
+        waiting = self._lock.waiting_transactions
         should_batch = log.last.index + len(writes) - log.stored < self.batch_size <= waiting
         self._node.batch_for(COMMIT_BATCH_MS if should_batch and not more else 0)
         proposal = self._proposer.propose(writes, [*map(_PAYLOAD, commands), *more])
@@ -158,8 +160,10 @@ class PendingCommits:
             return proposal
         if commands:
             if not self._commits:
-                self._deferred_at, self._last_batch = None, 0
-            last, settings = proposal.first + len(commands) - 1, writes[len(commands) - 1].settings
+                self._deferred_at = None
+                self._last_batch = 0
+            last = proposal.first + len(commands) - 1
+            settings = writes[len(commands) - 1].settings
             self._commits.append(_Commit(proposal, commands, last, settings, purpose))
             if purpose is Purpose.BATCH:
                 self._last_batch = last
@@ -180,7 +184,8 @@ class PendingCommits:
             has_later_work: Whether a writer is executing on top of the last commit.
             is_awaited: Whether a request is waiting for the entries to be applied.
         """
-        node, committed = self._node, self._committed
+        node = self._node
+        committed = self._committed
         if committed <= node.log.applied:
             self._deferred_at = None
             return False

@@ -110,7 +110,8 @@ class Proposer:
 
         If Raft drops a chunk, the next call retries it.
         """
-        series, node = self._series, self._node
+        series = self._series
+        node = self._node
         if series is None:
             return
         if not series.term == self.term == node.term:

@@ -75,7 +75,8 @@ class TransactionScheduler:
     ) -> None:
         """`unavailable` returns the reason why the node can't serve requests, or ""."""
         self._context = context
-        self._lock, self._commits = context.lock, context.commits
+        self._lock = context.lock
+        self._commits = context.commits
         self._writes = writes
         self._unavailable = unavailable
         self.timed_out = 0

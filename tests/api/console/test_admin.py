@@ -157,7 +157,8 @@ async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a)")
         await _written(browser, "t", 1)
-        reads, release = [], threading.Event()
+        reads = []
+        release = threading.Event()
         read = Archive.read
 
         def slow(archive: Archive, segment: Segment) -> SegmentContent:

@@ -28,9 +28,17 @@ def local_status(leader: int = 2) -> NodeStatus:
         for node in (1, 2, 3)
     ]
     return NodeStatus(
-        node_id=1, address="127.0.0.1:1", term=5, leader=leader, role="follower", commit_index=100,
-        applied_index=98, members=members, ready=True, version="1",
-    )  # fmt: skip
+        node_id=1,
+        address="127.0.0.1:1",
+        term=5,
+        leader=leader,
+        role="follower",
+        commit_index=100,
+        applied_index=98,
+        members=members,
+        ready=True,
+        version="1",
+    )
 
 
 def status(**fields: Any) -> NodeStatus:
@@ -75,20 +83,25 @@ def test_unresponsive_member_is_unreachable_and_raises_alert() -> None:
     assert (unreachable["role"], unreachable["memory_bytes"]) == ("follower", 9)
     assert state["members"][2]["role"] == "learner"
     assert state["alerts"] == [
-        "no leader is known", "node 2 is unreachable", "node 3 is unreachable",
+        "no leader is known",
+        "node 2 is unreachable",
+        "node 3 is unreachable",
         "the nodes run different versions: 1, 2",
-    ]  # fmt: skip
+    ]
 
 
 def test_member_problems_raise_alerts() -> None:
     known = {
         1: polled(term=5, leader=2, ready=True),
         2: polled(
-            term=5, leader=2, role="leader", last_verify={"equal": False},
+            term=5,
+            leader=2,
+            role="leader",
+            last_verify={"equal": False},
             problems=["no room"],
         ),
         3: polled(term=5, leader=2, ready=False, unready_reason="it is 5 entries behind"),
-    }  # fmt: skip
+    }
     assert cluster_state(local_status(), known)["alerts"] == [
         "the replicas have diverged; run `raftsql verify` for details",
         "node 2: no room",
@@ -122,8 +135,11 @@ def test_rates_ignore_restarted_node(now: dict[str, Any]) -> None:
     known.update(with_counters(100, 10, [0] * 28, uptime_seconds=900), 0.001)
     known.update(with_counters(5, 1, [0] * 28, **{"uptime_seconds": 901} | now), 0.001)
     assert rates([known]) == {
-        "writes": None, "reads": None, "write_p50_ms": None, "write_p99_ms": None,
-    }  # fmt: skip
+        "writes": None,
+        "reads": None,
+        "write_p50_ms": None,
+        "write_p99_ms": None,
+    }
     assert rates([PolledMember("y")])["writes"] is None
 
 
@@ -231,7 +247,8 @@ async def test_poller_continues_after_failure(
 ) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
-        console_monitor, failures = node.console.monitor, 0
+        console_monitor = node.console.monitor
+        failures = 0
         poll = console_monitor._poller.poll
 
         def broken() -> None:

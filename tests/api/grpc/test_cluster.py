@@ -30,7 +30,8 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node
     monkeypatch.setattr(Node, "program", impatient_node.PROGRAM)
     cluster = Cluster(tmp_path)
     try:
-        voters, leader = cluster.start_nodes(3), cluster.leader()
+        voters = cluster.start_nodes(3)
+        leader = cluster.leader()
         yield sorted(voters, key=lambda node: node is not leader)
     finally:
         cluster.close()
@@ -47,8 +48,11 @@ def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path
     arguments = str(nodes[0].status()["pid"]), *(node.address for node in nodes)
     done = subprocess.run(
         [sys.executable, program, *arguments],
-        capture_output=True, text=True, timeout=WAIT_TIMEOUT_SECONDS, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_SECONDS,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     assert [int(number) for number in done.stdout.split()] == list(range(40))
 
@@ -57,7 +61,8 @@ def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path
 def test_outcomes_and_consistency_levels_without_quorum(nodes: list[Node]) -> None:
     leader, *followers = nodes
     with grpc.insecure_channel(leader.address) as channel:
-        client, count = Client(channel), "SELECT count(*) FROM t"
+        client = Client(channel)
+        count = "SELECT count(*) FROM t"
         bookmark = client.batch("CREATE TABLE t(x)", "INSERT INTO t VALUES (1)").bookmark
         with grpc.insecure_channel(followers[0].address) as other:
             assert Client(other).rows(count, consistency="SESSION", bookmark=bookmark) == [(1,)]

@@ -155,7 +155,8 @@ async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
 async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftsql.session.sql.store.IDLE_SECONDS", 0.0)
     async with served(tmp_path, "--http-sql") as node:
-        client, streams = Client(node.address), node.host.sql_sessions.store
+        client = Client(node.address)
+        streams = node.host.sql_sessions.store
         begin = {"requests": [execute("BEGIN IMMEDIATE")]}
         _, payload = await post(client, "/v3/pipeline", begin)
         await until(lambda: not len(streams))
@@ -212,7 +213,8 @@ async def test_only_the_quota_limits_the_size_of_stored_sql(
 ) -> None:
     monkeypatch.setattr(quota, "NODE_BYTES", 16 << 20)
     async with served(tmp_path, "--http-sql") as node:
-        baton, stored = None, 0
+        baton = None
+        stored = 0
         for number in range(16):
             request = {"type": "store_sql", "sql_id": number, "sql": " " * (1 << 20)}
             body = {"baton": baton, "requests": [request]}
@@ -325,7 +327,8 @@ async def test_parses_tiny_chunks_over_many_loop_iterations(
     """Parsing everything that has arrived in one step would delay heartbeats."""
     monkeypatch.setattr(http_connections, "PARSE_BYTES", 100)
     monkeypatch.setattr(time_slices, "SLICE_SECONDS", 0)
-    parsed, parse = [0], H11Protocol.data_received
+    parsed = [0]
+    parse = H11Protocol.data_received
 
     def record(protocol: H11Protocol, data: bytes) -> None:
         parsed[-1] += len(data)
@@ -397,7 +400,8 @@ async def test_long_sql_is_not_tokenized_on_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sql = f"SELECT :a, '{'x' * 20_000};'"
-    threads, iter_tokens = set[threading.Thread](), tokens.iter_tokens
+    threads = set[threading.Thread]()
+    iter_tokens = tokens.iter_tokens
 
     def recording(text: str, position: int = 0) -> Any:
         if len(text) >= len(sql):

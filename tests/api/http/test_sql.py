@@ -115,8 +115,9 @@ def test_idempotency_key_applies_write_once(client: Client) -> None:
     for _ in range(2):
         assert client.query(insert, 7, 1, idempotency_key="a")["rows"] == [[7]]
     together = [
-        {"sql": "INSERT INTO t(x) VALUES (?)", "params": [2]}, {"sql": "UPDATE t SET x = x + 10"},
-    ]  # fmt: skip
+        {"sql": "INSERT INTO t(x) VALUES (?)", "params": [2]},
+        {"sql": "UPDATE t SET x = x + 10"},
+    ]
     for _ in range(2):
         _, actual = client.post("/query", together, idempotency_key="b")
         assert actual == {"changes": 3}
@@ -220,16 +221,29 @@ def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
         step("COMMIT", "ok", 2),
         step("SELECT 1") | {"condition": {"type": "is_autocommit"}},
         step("ROLLBACK") | {"condition": {"type": "not", "cond": {"type": "ok", "step": 3}}},
-        step("SELECT count(*) FROM t") | {"condition": {"type": "and", "conds": [
-            {"type": "error", "step": 2}, {"type": "or", "conds": [{"type": "is_autocommit"}]},
-        ]}},
-    ]  # fmt: skip
+        step("SELECT count(*) FROM t")
+        | {
+            "condition": {
+                "type": "and",
+                "conds": [
+                    {"type": "error", "step": 2},
+                    {"type": "or", "conds": [{"type": "is_autocommit"}]},
+                ],
+            }
+        },
+    ]
     _, (actual,) = client.pipeline({"type": "batch", "batch": {"steps": steps}})
     result = actual["result"]
     assert [item is not None for item in result["step_results"]] == [1, 1, 0, 0, 0, 1, 1]
     assert [item and item["code"] for item in result["step_errors"]] == [
-        None, None, "SQLITE_CONSTRAINT_PRIMARYKEY", None, None, None, None,
-    ]  # fmt: skip
+        None,
+        None,
+        "SQLITE_CONSTRAINT_PRIMARYKEY",
+        None,
+        None,
+        None,
+        None,
+    ]
     assert result["step_results"][6]["rows"] == [[{"type": "integer", "value": "0"}]]
 
 
@@ -333,8 +347,11 @@ def test_concurrent_transactions_overlap_and_conflict(client: Client) -> None:
     totals = metrics()
     assert totals.pop("replayed_statements_total") > 0
     assert totals == {
-        "transactions_open": 0, "commits_total": 2, "conflicts_total": 1, "fallbacks_total": 0
-    }  # fmt: skip
+        "transactions_open": 0,
+        "commits_total": 2,
+        "conflicts_total": 1,
+        "fallbacks_total": 0,
+    }
 
 
 @pytest.mark.e2e
@@ -484,8 +501,12 @@ def test_cursor_streams_one_row_per_line(client: Client) -> None:
         str(i) for i in range(1, 20_001)
     ]
     assert [line["type"] for line in lines if line["type"] != "row"] == [
-        "step_begin", "step_end", "step_error", "step_begin", "step_end",
-    ]  # fmt: skip
+        "step_begin",
+        "step_end",
+        "step_error",
+        "step_begin",
+        "step_end",
+    ]
     assert lines[-1]["last_insert_rowid"] == "5"
     assert client.pipeline(CLOSE, baton=first["baton"]) == (None, [CLOSE])
 
@@ -583,10 +604,8 @@ def test_mutated_requests_get_well_formed_responses(client: Client) -> None:
         path, body = mutated_request(random.Random(seed))
         connection.request("POST", path, body)
         response = connection.getresponse()
-        status, actual = (
-            response.status,
-            [json.loads(line) for line in response.read().splitlines()],
-        )
+        status = response.status
+        actual = [json.loads(line) for line in response.read().splitlines()]
         assert status in (200, 400, 404, 409, 413, 429, 503), (seed, status, actual)
         assert status == 200 or actual[0]["message"], seed
         if isinstance(actual[0], dict) and actual[0].get("baton"):

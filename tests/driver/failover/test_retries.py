@@ -127,7 +127,8 @@ def test_suspect_transaction_keeps_the_exception_of_its_framework() -> None:
 
 @pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "INSERT INTO t VALUES (1)"])
 def test_first_statement_is_not_sent_to_third_leader_unless_harmless(sql: str) -> None:
-    script, is_begin = Script().with_session(), sql.startswith("BEGIN")
+    script = Script().with_session()
+    is_begin = sql.startswith("BEGIN")
     transaction = RemoteTransaction(script.state, Begin.IMMEDIATE)
     steps = transaction.execute(run(sql), script.clock.now + 10.0, reads=is_begin)
     script.play(steps, lost_in(3), lost_in(4), done())

@@ -100,7 +100,8 @@ async def test_first_requests_are_sent_while_others_are_being_queued(
     waiting = []
     for number, ticket in enumerate(tickets):
         run = make_request(number)
-        run.session, run.sequence = session, number + 1
+        run.session = session
+        run.sequence = number + 1
         stream.submit(run, ticket)
         waiting.append(len(stream._waiting))
     assert waiting == [*range(1, max_batch), 0, 1, 2, 3]

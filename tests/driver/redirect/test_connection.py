@@ -191,7 +191,9 @@ def test_data_version_is_rejected(program: Any) -> None:
 
 
 def test_setconfig_applies_ignores_or_rejects_an_option(server: FakeServer) -> None:
-    foreign_keys, triggers, double_quotes = 1002, 1003, 1013
+    foreign_keys = 1002
+    triggers = 1003
+    double_quotes = 1013
     with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
         assert not connection.getconfig(foreign_keys)
         connection.setconfig(foreign_keys)

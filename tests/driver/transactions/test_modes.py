@@ -225,7 +225,8 @@ def test_transaction_after_conflict_holds_write_lock(url: str) -> None:
     two = raftsql.connect(url, isolation_level="SERIALIZABLE")
     one.executescript("CREATE TABLE seat(free); INSERT INTO seat VALUES(10)")
     one.commit()
-    read, take = "SELECT free FROM seat", "UPDATE seat SET free = free - 1"
+    read = "SELECT free FROM seat"
+    take = "UPDATE seat SET free = free - 1"
 
     two.execute(read)
     one.execute(take)

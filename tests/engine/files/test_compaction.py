@@ -226,7 +226,8 @@ def test_checkpoint_is_repeated_if_it_meets_commit(
     """A commit holds the write lock while it updates the two copies of the WAL index's header."""
     node.apply(5)
     node.writer.execute("BEGIN IMMEDIATE")
-    read_position, header_bytes = system_tables.position, 48
+    read_position = system_tables.position
+    header_bytes = 48
     with sibling_path(node.path, "-shm").open("r+b") as file, monkeypatch.context() as patch:
         header = file.read(header_bytes)
         second_copies = [bytes(header_bytes), header]

@@ -106,7 +106,8 @@ def test_long_queries_are_not_cached(tmp_path: Path) -> None:
     Caching such queries would only waste memory.
     """
     open_writer(tmp_path / "database")[0].close()
-    readers, long = Readers(tmp_path / "database"), "x" * 250_000
+    readers = Readers(tmp_path / "database")
+    long = "x" * 250_000
     tracemalloc.start()
     try:
         for number in range(100):

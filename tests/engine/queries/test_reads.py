@@ -148,8 +148,10 @@ def test_new_query_after_schema_change_has_new_columns(
 
 
 def test_later_pages_come_from_same_read_view(readers: Readers, writer: apsw.Connection) -> None:
-    writer.execute("WITH RECURSIVE n(i) AS (SELECT 3 UNION ALL SELECT i + 1 FROM n LIMIT 23)"
-                   " INSERT INTO t (id) SELECT i FROM n")  # fmt: skip
+    writer.execute(
+        "WITH RECURSIVE n(i) AS (SELECT 3 UNION ALL SELECT i + 1 FROM n LIMIT 23)"
+        " INSERT INTO t (id) SELECT i FROM n"
+    )
     result = readers.read("SELECT id FROM t ORDER BY id", page_rows=SMALL)
     seen = rows(result)
     writer.execute("DELETE FROM t")

@@ -79,7 +79,9 @@ async def sample_under_load(
     cluster: SoakCluster, load: Load, seconds: float, interval: float
 ) -> list[dict[str, Any]]:
     """Run the load for `seconds`, and return one sample for each interval."""
-    started_at, samples, stolen = time.monotonic(), [], stolen_seconds()
+    started_at = time.monotonic()
+    samples = []
+    stolen = stolen_seconds()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(load.run(seconds))
         while (at := time.monotonic() - started_at) < seconds:

@@ -17,7 +17,8 @@ def _before_apply(leak: Callable[[int], None]) -> None:
     """Call `leak` with a running count whenever a batch is applied."""
     from raftsql.replica.applier import Applier
 
-    original, count = Applier.apply, 0
+    original = Applier.apply
+    count = 0
 
     def apply(self: Any, entries: Any) -> Any:
         nonlocal count

@@ -76,9 +76,11 @@ class Load:
                 tasks.create_task(self._client(number, seconds))
 
     async def _client(self, number: int, seconds: float) -> None:
-        connection, rng = self._connections[number], self._rngs[number]
+        connection = self._connections[number]
+        rng = self._rngs[number]
         loop = asyncio.get_running_loop()
-        due, end = loop.time() + self._offsets[number], loop.time() + seconds
+        due = loop.time() + self._offsets[number]
+        end = loop.time() + seconds
         while due < end:
             await asyncio.sleep(max(0.0, due - loop.time()))
             kind = rng.choices(list(KINDS), WEIGHTS)[0]

@@ -92,9 +92,14 @@ def measurements(leak: float, slowdown: float = 1.0, disturbed_seconds: int = 0)
         for at in range(0, 600, 5)
     ]
     return {
-        "minutes": 10, "rate": 300, "operations": {"update": 7}, "pairs": [pair],
-        "machine": "here", "commit": "abc", "samples": samples,
-    }  # fmt: skip
+        "minutes": 10,
+        "rate": 300,
+        "operations": {"update": 7},
+        "pairs": [pair],
+        "machine": "here",
+        "commit": "abc",
+        "samples": samples,
+    }
 
 
 def with_stopped_job(job: str, *, nodes: int, after: int | None) -> dict[str, Any]:

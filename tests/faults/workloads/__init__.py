@@ -17,6 +17,15 @@ from tests.faults.workloads.watches import Watches
 from tests.faults.workloads.workload import Workload
 
 WORKLOAD_CLASSES: Final = (
-    Registers, Lists, Bank, Sets, Counters, Sessions, Staleness, Watches, SpreadReads, LocalReads,
-)  # fmt: skip
+    Registers,
+    Lists,
+    Bank,
+    Sets,
+    Counters,
+    Sessions,
+    Staleness,
+    Watches,
+    SpreadReads,
+    LocalReads,
+)
 WORKLOADS: Final[dict[str, type[Workload]]] = {cls.name: cls for cls in WORKLOAD_CLASSES}

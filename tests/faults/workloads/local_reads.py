@@ -49,7 +49,8 @@ class LocalReads(BarrierReads):
         await self.run_client(client, connection)
 
     async def _restore_repeatedly(self, client: int, endpoints: Endpoints) -> None:
-        rng, number = self.rng(client), 0
+        rng = self.rng(client)
+        number = 0
         due = rng.uniform(*RESTORE_INTERVAL_S)
         while not self.stopped:
             if self.history.now() < due:

@@ -61,7 +61,8 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
 
 @pytest.mark.parametrize(("steps", "all_survive"), [(3, True), (10, False)])
 def test_overlapping_views_do_not_grow_wal(node: Node, steps: int, all_survive: bool) -> None:
-    open_, survived = deque[Read](), []
+    open_ = deque[Read]()
+    survived = []
     for _ in range(5 * MAX_WASTED_COMMITS):
         open_.append(node.begin())
         node.step()

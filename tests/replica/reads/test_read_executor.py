@@ -35,7 +35,8 @@ async def test_plain_read_runs_inline(tmp_path: Path) -> None:
 async def test_reads_wait_while_thread_loads_schema(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pin_schema, may_load = Reader.pin_schema, threading.Event()
+    pin_schema = Reader.pin_schema
+    may_load = threading.Event()
 
     def pin_schema_slowly(reader: Reader) -> None:
         assert may_load.wait(WAIT_TIMEOUT_SECONDS), "the event loop is blocked"

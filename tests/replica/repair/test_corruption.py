@@ -79,7 +79,8 @@ def recovered_state(directory: Path) -> Any:
         datadir.close()
         raise
     try:
-        journal, machine = stores.journal, stores.machine
+        journal = stores.journal
+        machine = stores.machine
         entries = journal.read(journal.base.index + 1, journal.last.index, 1 << 30)
         machine.apply([entry for entry in entries if entry.index > machine.applied.index])
         checksum = checksum_file(stores.database, cluster=True)
@@ -106,7 +107,8 @@ CASES.sort(key=lambda case: FRACTIONS[case[0]].index(case[1]))  # The sample the
 def test_bit_flip_is_reported_or_harmless(
     tmp_path: Path, killed_node: Path, pattern: str, fraction: float
 ) -> None:
-    healthy, directory = tmp_path / "healthy", tmp_path / "corrupted"
+    healthy = tmp_path / "healthy"
+    directory = tmp_path / "corrupted"
     shutil.copytree(killed_node, healthy)
     shutil.copytree(killed_node, directory)
     files = sorted(directory.glob(pattern))

@@ -504,7 +504,8 @@ def many(sql: str, *rows: list[Any]) -> ExecuteMany:
 
 
 def test_executemany_keeps_rows_before_failure(leader: ReplicaHarness) -> None:
-    client, reply = leader.begin(), RecordingReply()
+    client = leader.begin()
+    reply = RecordingReply()
     rows = many("INSERT INTO t VALUES (?, ?)", [1, "a"], [2, "b"], [1, "c"], [4, "d"])
     client.transaction.execute(TransactionRequest([rows], reply), None)
     leader.pump()

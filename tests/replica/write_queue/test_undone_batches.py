@@ -32,7 +32,8 @@ def set_durations(node: ReplicaHarness, *durations_ms: int) -> None:
 
 
 def test_writes_apply_once_and_in_order(single_node: ReplicaHarness) -> None:
-    node, update = single_node, "UPDATE t SET y = y + 1 RETURNING y"
+    node = single_node
+    update = "UPDATE t SET y = y + 1 RETURNING y"
     replies = [node.write(sql) for sql in [CONFLICT, update] * 3]
     node.settle()
     assert replies[0].done.changes == 1

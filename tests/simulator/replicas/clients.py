@@ -173,7 +173,8 @@ class Client:
             return
         process, send = action
         request = Request(self, process)
-        timeline, delay = self.sim.timeline, self.sim.network_us()
+        timeline = self.sim.timeline
+        delay = self.sim.network_us()
         timeline.after(delay, self._arrive, request, send, process.incarnation)
         timeline.after(CLIENT_TIMEOUT_US, request.lost)
 
@@ -277,7 +278,8 @@ class Client:
             yield self.sim.rng.randrange(1, 60) * MS
 
     def _increment(self) -> Script:
-        oracle, key = self.sim.oracle, self._key()
+        oracle = self.sim.oracle
+        key = self._key()
         oracle.invoked[key] += 1
         sql = "UPDATE counts SET v = v + 1 WHERE k = ?"
         result = yield from self._write(Work.EXECUTE, encode(Statement(sql, [key])))
@@ -337,7 +339,9 @@ class Client:
         return self.sim.rng.randrange(2)
 
     def _read(self) -> Script:
-        rng, oracle, key = self.sim.rng, self.sim.oracle, self._key()
+        rng = self.sim.rng
+        oracle = self.sim.oracle
+        key = self._key()
         level = rng.choice(list(Consistency))
         process = rng.choice(list(self.sim.processes.values()))
         minimum = oracle.acknowledged[key]
@@ -488,8 +492,10 @@ class Client:
         At the end of the simulation, the database must contain exactly the committed orders. Each
         order must have all of its lines, and the rowid that its client saw.
         """
-        rng, oracle = self.sim.rng, self.sim.oracle
-        number, lines = next(oracle.order_numbers), rng.randint(1, 3)
+        rng = self.sim.rng
+        oracle = self.sim.oracle
+        number = next(oracle.order_numbers)
+        lines = rng.randint(1, 3)
         rowid = 0
 
         def work(transaction: Transaction) -> Generator[Any, Response, bool]:
@@ -608,7 +614,8 @@ class Transaction:
                 self.transaction = replica.scheduler.begin(self.settings, mode=self.mode)
             if self._reject_if_restarted(request):
                 return
-            sql, deadline = statements[0].sql, _now(request) + timeout_ms
+            sql = statements[0].sql
+            deadline = _now(request) + timeout_ms
             parameters = getattr(statements[0], "parameters", None)
             read = Read(sql, parameters, request, deadline_ms=deadline) if reads else None
             request.step = TransactionRequest(statements, request, deadline)
@@ -655,10 +662,14 @@ class Transaction:
 
         def write(request: Request, kind: CommandKind) -> Write:
             return Write(
-                kind, b"", request, session=client.session, sequence=sequence,
+                kind,
+                b"",
+                request,
+                session=client.session,
+                sequence=sequence,
                 acknowledged=client.acknowledged,
                 deadline_ms=_now(request) + DEADLINE_MS,
-            )  # fmt: skip
+            )
 
         def send(request: Request) -> None:
             if not self._reject_if_restarted(request):

@@ -311,7 +311,8 @@ class Process:
         return self.on_database(partial(self._apply, entries), done, short=True)
 
     def _apply(self, entries: Sequence[Entry]) -> list[bytes | None]:
-        before, keep_until = self.applied, self.record.keep_until
+        before = self.applied
+        keep_until = self.record.keep_until
         try:
             results = self.machine.apply(
                 entries, verify=self._compute_checksum, node=self.id, keep_until=keep_until
@@ -426,7 +427,8 @@ class Process:
 
     def _check_may_be_replaced(self) -> None:
         """Check that a majority or an operator has decided against the data of this stuck node."""
-        sim, index = self.sim, self._stuck_at
+        sim = self.sim
+        index = self._stuck_at
         has_majority = 2 * len(sim.reproduced_by[index]) > len(sim.processes)
         assert has_majority or sim.kept_index >= index, (
             f"repair: node {self.id} is overwritten without a majority or an operator"
