@@ -74,6 +74,38 @@ _MAIN_ONLY: Final = _CATALOG_CHANGES | {
     "RemoveMember",
 }
 """The methods that concern all databases, and that only `main` accepts."""
+_REPEATABLE: Final = frozenset(
+    {
+        # These only read.
+        "Activity",
+        "ExportUsers",
+        "Inspect",
+        "List",
+        "ListDatabases",
+        "ListSpace",
+        "Metrics",
+        "RestoreTarget",
+        "Statements",
+        "Status",
+        # A second run of these does no harm.
+        "Clock",
+        "Compact",
+        "RemoveMember",
+        "Repair",
+        "ResetStatements",
+        "SetMemberRole",
+        "Verify",
+    }
+)
+"""The methods that are sent to another node if there is no response. All others are sent once."""
+_SHOWS_OUTCOME: Final = {
+    "Change": "user list",
+    "ImportUsers": "user list",
+    "CreateDatabase": "database list",
+    "DropDatabase": "database list",
+    "Unlock": "status --activity",
+}
+"""The command to suggest if a call's outcome is unknown, where `status` doesn't show it."""
 _MAYBE_RESTORED: Final = (
     "the restore may have been applied, or may still be applied; check the data before retrying"
 )
@@ -369,39 +401,24 @@ class AdminClient:
         """Call a unary RPC with `fields` as the request, and return the response as a dict.
 
         `at` is the address of the node to call, by default the URL's first node that answers.
-        Raises Unreachable if no node responds, and CommandError if a node rejects the call.
+        Raises Unreachable if no node responds, and CommandError if a node rejects the call, or
+        if the outcome of a call that must not be repeated is unknown.
 
         Membership changes and Catalog calls go to `main`, and other calls to the URL's database.
         """
         client = self.main if method in _MAIN_ONLY else self
-        if method in _CATALOG_CHANGES:  # A repeated drop could delete a new database of that name.
-            node = at or client._entry_node()
-            return client._call_once(method, node, seconds, fields, check="database list")
-        if method == "Unlock" and not fields.get("id"):  # It would roll back the next holder too.
-            node = at or client.first_node().address
-            return client._call_once(method, node, seconds, fields, check="status --activity")
+        if method in _CATALOG_CHANGES:
+            at = at or client._entry_node()
         if member := fields.get("member"):
             at = at or client._route_to(member)
         return client._call_any(method, [at] if at else client._nodes, seconds, fields)[1]
-
-    def _call_once(
-        self, method: str, node: str, seconds: float, fields: dict[str, Any], *, check: str
-    ) -> Any:
-        """Call only one node. `check` is the command that shows an unknown outcome."""
-        try:
-            return self._call_any(method, [node], seconds, fields)[1]
-        except Unreachable as error:
-            raise CommandError(
-                f"the change may or may not have been applied ({error}); check"
-                f" `raftsql {check}` before you repeat it"
-            ) from error
 
     def _call_any(
         self, method: str, nodes: list[str], seconds: float, fields: dict[str, Any]
     ) -> tuple[str, Any]:
         """Call the first node that answers, and return its address and its response.
 
-        If the node doesn't respond to the call, choose again among the other nodes.
+        If the node doesn't respond to a repeatable call, choose again among the other nodes.
         """
         request = GetMessageClass(_METHODS[method].input_type)(**fields)
         unresponsive, reason = list[str](), ""
@@ -423,6 +440,12 @@ class AdminClient:
                 reason = f": {self._explain(error)}"
                 if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                     reason = f" within {seconds:g} s; the node may be overloaded or unreachable"
+                if method not in _REPEATABLE:
+                    check = _SHOWS_OUTCOME.get(method, "status")
+                    raise CommandError(
+                        f"the change may or may not have been applied (no response from {node}"
+                        f"{reason}); check `raftsql {check}` before you repeat it"
+                    ) from error
         raise Unreachable(f"no response from {', '.join(unresponsive)}{reason}")
 
     def backup(self, member: str = "") -> Iterator[admin_pb2.BackupPart]:

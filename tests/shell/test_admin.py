@@ -72,20 +72,43 @@ def test_call_fails_over_to_next_node(cluster: ShellServer, admin: AdminClient) 
     cluster.revive(1)
 
 
-@pytest.mark.parametrize("method", ["CreateDatabase", "DropDatabase", "Unlock"])
-def test_unrepeatable_call_without_a_response_is_not_repeated(
+def lose_responses(admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str) -> list[str]:
+    """Let every call of `method` go unanswered, and return a list that records those calls."""
+    calls: list[str] = []
+    bind = admin._bind
+
+    def bind_to_nothing(channel: grpc.Channel, name: str) -> object:
+        if name != method:
+            return bind(channel, name)
+        calls.append(name)
+        return grpc.insecure_channel("127.0.0.1:1").unary_unary(name, lambda _: b"")
+
+    monkeypatch.setattr(admin, "_bind", bind_to_nothing)
+    return calls
+
+
+@pytest.mark.parametrize(
+    "method",
+    ["CreateDatabase", "DropDatabase", "Unlock", "Change", "ImportUsers", "Transfer", "New"],
+)
+def test_unlisted_call_without_a_response_is_not_repeated(
     admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    called, bind = [], admin._bind
-
-    def lose_change(channel: grpc.Channel, name: str) -> object:
-        called.append(name)
-        return bind(grpc.insecure_channel("127.0.0.1:1") if name == method else channel, name)
-
-    monkeypatch.setattr(admin, "_bind", lose_change)
+    monkeypatch.setitem(admin_module._METHODS, "New", admin_module._METHODS["Status"])
+    calls = lose_responses(admin, monkeypatch, method)
     with pytest.raises(CommandError, match="may or may not"):
         admin.call(method)
-    assert called.count(method) == 1
+    assert len(calls) == 1
+
+
+@pytest.mark.parametrize("method", sorted(admin_module._REPEATABLE))
+def test_repeatable_call_without_a_response_tries_every_node(
+    admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    calls = lose_responses(admin, monkeypatch, method)
+    with pytest.raises(Unreachable):
+        admin.call(method)
+    assert len(calls) == 3
 
 
 def test_restore_waits_for_election(

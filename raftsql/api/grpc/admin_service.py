@@ -65,7 +65,7 @@ MemberGuard = Callable[[MemberChange, bool], AbstractAsyncContextManager[object]
 
 
 def on_leader(
-    seconds: float = MAX_CHANGE_SECONDS, *, repeatable: bool = True
+    seconds: float = MAX_CHANGE_SECONDS, *, repeatable: bool = False
 ) -> Callable[[Handler[Request, Response]], Callable[..., Awaitable[Response]]]:
     """Return a decorator that runs a gRPC method on the leader, whichever node receives the call.
 
@@ -171,7 +171,7 @@ class AdminService(LeaderService):
             raise CallRejected("metrics are not available on this node")
         return admin_pb2.MetricsResponse(text=self.metrics())
 
-    @on_leader(MAX_MEMBER_SECONDS)
+    @on_leader(MAX_MEMBER_SECONDS, repeatable=True)
     async def SetMemberRole(
         self, request: admin_pb2.SetMemberRoleRequest
     ) -> admin_pb2.MembersResponse:
@@ -190,7 +190,7 @@ class AdminService(LeaderService):
                 await self._change(change)
         return self._members()
 
-    @on_leader(MAX_MEMBER_SECONDS)
+    @on_leader(MAX_MEMBER_SECONDS, repeatable=True)
     async def RemoveMember(
         self, request: admin_pb2.RemoveMemberRequest
     ) -> admin_pb2.MembersResponse:
@@ -200,7 +200,7 @@ class AdminService(LeaderService):
                 await self._change(change)
         return self._members()
 
-    @on_leader(MAX_TRANSFER_SECONDS, repeatable=False)  # A repeated call would transfer twice.
+    @on_leader(MAX_TRANSFER_SECONDS)  # A repeated call would transfer twice.
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferResponse:
         group = self.running.group
         target = request.node
@@ -274,7 +274,7 @@ class AdminService(LeaderService):
         user = self._authenticator.user_of(CALL.get().caller)
         return Reporter(self.running, 0 if user is None else user.number)
 
-    @on_leader()
+    @on_leader(repeatable=True)
     async def Clock(self, request: admin_pb2.ClockRequest) -> admin_pb2.ClockResponse:
         """Compare the log's clock with the nodes' clocks, and reset it if `request.set` is true."""
         database = self.running
@@ -297,7 +297,7 @@ class AdminService(LeaderService):
             compacted_index=raft_log.base_index, durable_index=durable.index
         )
 
-    @on_leader(backup_service.VERIFY_SECONDS)
+    @on_leader(backup_service.VERIFY_SECONDS, repeatable=True)
     async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyResponse:
         report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
         return to_message(admin_pb2.VerifyResponse, report)
@@ -339,7 +339,7 @@ class AdminService(LeaderService):
             async for part in backup(request):
                 yield part
 
-    @on_leader()
+    @on_leader(repeatable=True)
     async def RestoreTarget(self, _: object) -> admin_pb2.RestoreTargetResponse:
         database = self.running
         tables = decode_rows(await database.catch_up(MAX_CHANGE_SECONDS, _ANY_TABLE_SQL))
