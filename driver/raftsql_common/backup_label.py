@@ -14,8 +14,24 @@ from typing import IO, Final
 import msgspec
 
 from raftsql_common.file_header import FILE_HEADER_BYTES, database_bytes, page_size
+from raftsql_common.formats import format_problem
+
+FORMAT: Final = 1
+"""The version of backup files and their manifest."""
 
 _PREFIX: Final = b"raftsql backup\n"
+
+_DAMAGED: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
+
+
+class NewerBackup(Exception):
+    """A backup has a format that this release can't read."""
+
+
+class _Versioned(msgspec.Struct):
+    """The only field that labels and manifests have in every format."""
+
+    format: int
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -32,19 +48,33 @@ def add_label(path: Path, origin: Origin) -> None:
     with path.open("a+b") as file:
         file.seek(0)
         size = page_size(file.read(FILE_HEADER_BYTES))
-        file.write((_PREFIX + msgspec.json.encode(origin)).ljust(size))
+        label = msgspec.structs.asdict(origin) | {"format": FORMAT}
+        file.write((_PREFIX + msgspec.json.encode(label)).ljust(size))
+
+
+def check_format(document: bytes) -> None:
+    """Raise NewerBackup if the JSON of a label or a manifest states a newer format."""
+    with suppress(*_DAMAGED):
+        found = msgspec.json.decode(document, type=_Versioned).format
+        if problem := format_problem("the backup", found, FORMAT):
+            raise NewerBackup(problem)
 
 
 def read_label(file: IO[bytes]) -> Origin | None:
-    """Return the origin of a newly opened file, or None if it has no readable label."""
+    """Return the origin of a newly opened file, or None if it has no readable label.
+
+    Raises NewerBackup.
+    """
     header = file.read(FILE_HEADER_BYTES)
     if (size := database_bytes(header)) is None:
         return None
     file.seek(size)
     page = file.read(page_size(header))
     if page.startswith(_PREFIX):
-        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-            return msgspec.json.decode(page.removeprefix(_PREFIX), type=Origin)
+        label = page.removeprefix(_PREFIX)
+        check_format(label)
+        with suppress(*_DAMAGED):
+            return msgspec.json.decode(label, type=Origin)
     return None
 
 

@@ -27,6 +27,7 @@ import apsw
 
 from raftsql.backup.archive import (
     ENCRYPTED_EXTENSION,
+    ArchiveError,
     BaseBackup,
     Segment,
     SegmentContent,
@@ -62,7 +63,7 @@ IDLE_ENTRIES: Final = 10_000
 """Number of entries that triggers an upload even if none of the entries changes data."""
 
 ON_ERROR: Final = OnError(
-    expected=(BackupError, StorageError, apsw.Error, OSError),
+    expected=(ArchiveError, BackupError, StorageError, apsw.Error, OSError),
     advice="Check that this node can read, write and delete files in archive_to",
 )
 
@@ -186,6 +187,7 @@ class Archiver:
         """Find the end of the archive and its newest base backup by listing the destination."""
         term = self._database.group.term
         raft_log = self._database.log
+        self._term = 0  # No base backup is due until the listing has been accepted.
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._database.log.retain_after(raft_log.base_index)
         listing = await self._threads.run(self.list_archive)
@@ -227,7 +229,7 @@ class Archiver:
         return base.last < raft_log.base_index or raft_log.contains(base.end)
 
     def list_archive(self) -> Listing:
-        """List the base backups and directories of segments. Blocks, and raises OSError."""
+        """List the base backups and directories. Blocks, and raises OSError or ArchiveError."""
         return Listing(self._destination, self._cluster, self.key)
 
     def _send_password_keys(self) -> None:

@@ -3,6 +3,7 @@
     *.base, *.key                  base backups and password keys
     log/CLUSTER/00000000/*.log     the first 1,000 segments that the cluster uploaded
     log/CLUSTER/00000001/*.log     the next 1,000
+    raftsql-format-N               an empty file that marks an archive of format N, from 2 on
 
 The directories follow the order of the uploads, whatever the clocks say. A new leader and the
 console therefore start at the last directory, and the expiry starts at the first.
@@ -19,11 +20,21 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import Final
 
-from raftsql.backup.archive import Archive, BaseBackup, Segment, archive_files
-from raftsql.backup.files import Destination
+from raftsql.backup.archive import Archive, ArchiveError, BaseBackup, Segment, archive_files
+from raftsql.backup.files import Destination, StoredFile
 from raftsql.backup.signing import ArchiveKey
+from raftsql_common.formats import format_problem
 
 log = logging.getLogger("raftsql.backup")
+
+FORMAT: Final = 1
+"""The version of the archive's layout, names and contents.
+
+A release that raises it must upload the marker first. Older releases would otherwise skip the
+names that they don't know, and restore an outdated state or delete files that are still needed.
+"""
+
+_FORMAT_MARKER: Final = re.compile(r"raftsql-format-([0-9]+)")
 
 SEGMENTS_PER_DIRECTORY: Final = 1_000
 """An object store lists this many files in one request."""
@@ -46,7 +57,7 @@ def segment_directory(cluster: str, upload: int) -> str:
 
 def clusters_at(destination: Destination) -> list[str]:
     """Return the IDs of the clusters that have base backups or segments at a destination."""
-    clusters = {file.cluster for file in archive_files(destination.list_files())}
+    clusters = {file.cluster for file in archive_files(_list_files(destination, ""))}
     for name in set(destination.list_directories(_LOG)) - clusters:
         if any(_files(destination, name, each) for each in _directories(destination, name)):
             clusters.add(name)
@@ -67,14 +78,24 @@ def _directories(destination: Destination, cluster: str) -> list[str]:
 
 
 def _files(destination: Destination, cluster: str, directory: str) -> list[BaseBackup | Segment]:
-    files = archive_files(destination.list_files(directory))
+    files = archive_files(_list_files(destination, directory))
     return [file for file in files if file.cluster == cluster]
+
+
+def _list_files(destination: Destination, directory: str) -> list[StoredFile]:
+    """List a directory. Raises ArchiveError if it has the marker of a newer format."""
+    files = destination.list_files(directory)
+    versions = [int(match[1]) for file in files if (match := _FORMAT_MARKER.fullmatch(file.name))]
+    if problem := format_problem(f"the archive at {destination}", max(versions, default=1), FORMAT):
+        raise ArchiveError(problem)
+    return files
 
 
 class Listing:
     """The authentic files of one cluster, with the segments listed on demand.
 
-    The constructor and all methods block, and raise OSError.
+    The constructor and all methods block, and raise OSError. The constructor raises ArchiveError
+    if the archive has a newer format.
     """
 
     def __init__(self, destination: Destination, cluster: str, key: ArchiveKey) -> None:

@@ -15,6 +15,7 @@ from blake3 import blake3
 from raftsql.backup.archive import ENCRYPTED_EXTENSION
 from raftsql.backup.files import BackupFileError
 from raftsql_common import routing
+from raftsql_common.backup_label import check_format
 
 NAMES: Final = ("manifest.json", f"manifest.json{ENCRYPTED_EXTENSION}")
 """The names of a plain and of an encrypted manifest."""
@@ -40,7 +41,7 @@ class SavedDatabase(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    format: Literal[1]
+    format: int
     cluster: str
     databases: list[SavedDatabase]
     missing: dict[str, str]
@@ -60,7 +61,8 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, location: str) -> Manifest:
-    """Decode and validate the manifest from `location`. Raises BackupFileError."""
+    """Decode and validate the manifest from `location`. Raises BackupFileError or NewerBackup."""
+    check_format(data)
     try:
         manifest = msgspec.json.decode(data, type=Manifest)
     except (msgspec.DecodeError, UnicodeError) as error:

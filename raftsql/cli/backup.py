@@ -59,6 +59,7 @@ from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql.util.clock import format_time
+from raftsql_common.backup_label import NewerBackup
 from raftsql_common.compression import METHODS
 from raftsql_common.routing import MAIN
 from raftsql_proto.responses import VerifyResponse
@@ -95,6 +96,7 @@ def _run_command(
         return command(AdminClient(parse_and_prompt(options.url)), options)
     except (
         files.BackupFileError,
+        NewerBackup,
         encryption.DecryptionError,
         ArchiveError,
         ArchiveKeyError,

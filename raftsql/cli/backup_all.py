@@ -33,6 +33,7 @@ from raftsql.backup.archive import ENCRYPTED_EXTENSION
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.backup_files import download, local_path, size_and_time, write_backup
 from raftsql.storage.files import Files
+from raftsql_common.backup_label import FORMAT
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_target, check_unencrypted_name
@@ -86,7 +87,8 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
                 path.unlink()  # The other databases may need the space.
         if not saved:
             raise CommandError(f"no backup was saved:{_list_reasons(missing)}")
-        backup, location = Manifest(1, cluster, saved, missing), options.file
+        backup = Manifest(FORMAT, cluster, saved, missing)
+        location = options.file
         if missing and any(file.name in replaced for file in destination.list_files()):
             location = _incomplete_location(location)
         _store(files.destination(location), backup, written, replaced, options.encrypt_to)

@@ -37,9 +37,13 @@ from raftsql.raft.messages import NodeId, Position
 from raftsql.storage.errors import REPLACE_THE_NODE, DataDirError
 from raftsql.storage.files import CorruptMetadata, File, Files, read_metadata, write_metadata
 from raftsql.util.shortages import check_descriptor
+from raftsql_common.formats import format_problem
 
 FORMAT = 1
-"""The version of the directory layout and its file formats."""
+"""The version of the directory layout and its file formats.
+
+A release must raise it in the identity file before it writes anything that older ones can't read.
+"""
 
 _MAX_PID_BYTES = 32
 
@@ -111,6 +115,7 @@ class DataDir:
                 " exist. Use --data-dir to choose a different directory. If a node lost this file,"
                 " remove the node from the cluster and rejoin with an empty data directory"
             )
+        _read_identity(directory, files)  # Refuse a newer format before writing to the lock file.
         with _locked(directory, files) as lock:
             identity = _read_identity(directory, files)
             if node is not None and identity.node != node:
@@ -278,9 +283,6 @@ def _read_identity(directory: Path, files: Files) -> Identity:
         raise DataDirError(
             f"cannot determine which node owns this directory: {error}. {REPLACE_THE_NODE}"
         ) from error
-    if values["format"] > FORMAT:
-        raise DataDirError(
-            f"{directory} has format version {values['format']}, but this release of raftsql"
-            f" supports only versions up to {FORMAT}; upgrade raftsql"
-        )
+    if problem := format_problem(directory, values["format"], FORMAT):
+        raise DataDirError(problem)
     return msgspec.convert(values, Identity)

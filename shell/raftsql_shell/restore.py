@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import asdict
 
-from raftsql_common.backup_label import Origin, read_label
+from raftsql_common.backup_label import NewerBackup, Origin, read_label
 from raftsql_common.compression import open_decompressed
 from raftsql_common.file_header import FILE_HEADER_BYTES, header_problem
 from raftsql_common.routing import MAIN
@@ -72,7 +72,10 @@ def read_file(path: Path, name: str) -> Backup:
                 f"cannot restore {name}; nothing was sent: {problem}{_format_hint(start, name)}"
             )
         file.seek(0)
-        return Backup(path, name, read_label(file) or Origin())
+        try:
+            return Backup(path, name, read_label(file) or Origin())
+        except NewerBackup as error:
+            raise CommandError(f"cannot restore {name}; nothing was sent: {error}") from error
 
 
 def _format_hint(start: bytes, name: str) -> str:

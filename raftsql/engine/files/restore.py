@@ -45,7 +45,7 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import Mode, StatementKind
-from raftsql_common.backup_label import remove_label
+from raftsql_common.backup_label import NewerBackup, read_label, remove_label
 from raftsql_common.file_header import (
     FILE_HEADER_BYTES,
     header_problem,
@@ -129,8 +129,10 @@ def inspect(
         with path.open("rb") as file:
             if problem := header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size):
                 return [RestoreProblem("file", problem)]
+            file.seek(0)
+            read_label(file)  # This checks the format version.
         connection = _open_to_inspect(path, expired)
-    except (apsw.Error, OSError) as error:
+    except (apsw.Error, OSError, NewerBackup) as error:
         return [RestoreProblem("file", f"cannot open the file: {error}")]
     try:
         # Validate the schema first, because the integrity check evaluates its expressions.
