@@ -63,8 +63,13 @@ class ArchiveChoice(NamedTuple):
 
     @classmethod
     def of(cls, options: argparse.Namespace) -> ArchiveChoice:
-        keys = options.identity, options.archive_key_file, options.skip_authentication
-        return cls(options.source, options.cluster, *keys)
+        return cls(
+            location=options.source,
+            cluster=options.cluster,
+            identity_files=options.identity,
+            key_file=options.archive_key_file,
+            skip_authentication=options.skip_authentication,
+        )
 
 
 class OpenArchive(NamedTuple):

@@ -23,7 +23,9 @@ in the event loop, unless the method's documentation says otherwise.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from raftsql.engine.queries.reader import ServerCursor
 from raftsql.raft.config import Config
@@ -99,7 +101,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-class Limits(NamedTuple):
+class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The settings that can change while the database is open."""
 
     log: LogLimits
@@ -110,7 +112,7 @@ class Limits(NamedTuple):
     disk_shares: int
 
 
-class LocalReadAccess(NamedTuple):
+class LocalReadAccess(msgspec.Struct, frozen=True, kw_only=True):
     """Permission for other processes on this host to read the database file."""
 
     group: int
@@ -200,7 +202,9 @@ class Database:
         """
         if local_reads is None:
             stop_sharing(datadir.directory)
-        shared = None if local_reads is None else SharedDatabase(datadir, *local_reads)
+            shared = None
+        else:
+            shared = SharedDatabase(datadir, group=local_reads.group, address=local_reads.address)
         stores = open_stores(datadir, Files(), shared)
         if first_membership is not None and stores.journal.last.index == 0:
             bootstrap_cluster(stores, first_membership)

@@ -268,8 +268,9 @@ class NodeServer:
         return database
 
     def _local_read_access(self) -> LocalReadAccess | None:
-        group = self.settings.local_reads_group
-        return LocalReadAccess(group_id(group), self.settings.advertise) if group else None
+        if not (group := self.settings.local_reads_group):
+            return None
+        return LocalReadAccess(group=group_id(group), address=self.settings.advertise)
 
     async def _warn_of_plain_text(self) -> None:
         """Wait until the cluster has users, and then warn that traffic is not encrypted."""
@@ -317,17 +318,21 @@ class NodeServer:
     def _configure(self, database: Database) -> None:
         settings = self.settings
         timeouts = Timeouts(
-            settings.statement_timeout_ms,
-            settings.transaction_timeout_ms,
-            settings.idle_transaction_timeout_ms,
+            statement_ms=settings.statement_timeout_ms,
+            transaction_ms=settings.transaction_timeout_ms,
+            idle_ms=settings.idle_transaction_timeout_ms,
         )
         limits = Limits(
-            LogLimits(settings.max_log_entries, settings.log_tail_entries, settings.max_log_bytes),
-            TimeoutPolicy(timeouts, settings.max_timeout_ms),
-            settings.max_read_workers,
-            settings.max_read_memory_bytes,
-            settings.min_free_bytes,
-            settings.disk_shares or self._database_count,
+            log=LogLimits(
+                max_entries=settings.max_log_entries,
+                tail_entries=settings.log_tail_entries,
+                max_bytes=settings.max_log_bytes,
+            ),
+            timeouts=TimeoutPolicy(defaults=timeouts, max_ms=settings.max_timeout_ms),
+            max_read_workers=settings.max_read_workers,
+            max_read_memory_bytes=settings.max_read_memory_bytes,
+            min_free_bytes=settings.min_free_bytes,
+            disk_shares=settings.disk_shares or self._database_count,
         )
         database.configure(limits)
 

@@ -31,7 +31,7 @@ entries too.
 """
 
 
-class LogLimits(msgspec.Struct, frozen=True):
+class LogLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits that trigger log compaction."""
 
     max_entries: int = 200_000
