@@ -482,7 +482,7 @@ class ErrorCode(IntEnum):
     A node reports an error in one of two structures. `Failed` is the final result of a statement,
     so a retry of the same write gets the same error. `ErrorResponse` means that one attempt
     produced no result. That attempt wrote nothing, unless the code is OUTCOME_UNKNOWN or
-    UNREADABLE_RESPONSE.
+    UNREADABLE_RESPONSE. Older drivers assume the same of every code that a release adds.
     """
 
     # Codes of `Failed`.

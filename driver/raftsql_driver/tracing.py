@@ -49,6 +49,9 @@ T = TypeVar("T")
 
 _tracer: Final = trace.get_tracer("raftsql_driver")
 
+_REASONS: Final = {code.value: code.name.lower() for code in ErrorCode}
+"""The name of each error code in a span. A newer node may send other codes."""
+
 
 class _Sql(msgspec.Struct, array_like=True):
     """The SQL of a statement in a frame's body. Decoding skips the parameters."""
@@ -185,7 +188,7 @@ class _Call:
         if type(outcome) is Lost:
             self._reason = "lost"
         elif type(outcome) is ErrorResponse:
-            self._reason = ErrorCode(outcome.error_code).name.lower()
+            self._reason = _REASONS.get(outcome.error_code, "unknown")
 
     def end(self, error: BaseException | None) -> None:
         if self._span is None and self._opens_session:

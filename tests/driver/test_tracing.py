@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from raftsql_common import frames as f
 from raftsql_driver.connection.blocking import Connection, connect
-from raftsql_driver.errors import OutcomeUnknown
+from raftsql_driver.errors import OperationalError, OutcomeUnknown
 from raftsql_driver.tracing import MAX_TEXT_LENGTH, summarize
 from tests.driver.fake import FakeServer
 from tests.support.tracing import application_spans, span_names
@@ -52,6 +52,14 @@ def test_retried_write_is_one_span(
     assert (event.name, dict(event.attributes or {})["raftsql.reason"]) == ("retry", "overloaded")
     assert attributes(span)["raftsql.retries"] == 1
     assert "error.type" not in attributes(span)
+
+
+def test_error_code_of_newer_node_raises_driver_error(
+    server: FakeServer, traced: Connection
+) -> None:
+    server.faults.reject.append(f.ErrorResponse(0, 99, "a new reason"))
+    with pytest.raises(OperationalError):
+        traced.execute("INSERT INTO t VALUES (1, 'x')")
 
 
 def test_span_records_unknown_outcome(
