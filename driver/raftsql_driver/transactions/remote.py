@@ -39,6 +39,7 @@ from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.errors import (
     TRANSIENT,
     Error,
+    NotSupportedError,
     OutcomeUnknown,
     ProgrammingError,
     ResultLost,
@@ -347,8 +348,10 @@ class RemoteTransaction:
         if type(outcome) is Page or type(outcome) is Result:
             try:
                 return unpack_result(step, outcome)
-            except Error:
+            except Error as failure:
                 self.has_failed_statement = True
+                if isinstance(failure, OutcomeUnknown):
+                    self.lost = NotSupportedError("the driver did not understand a result")
                 raise
         self.has_failed_statement = True
         error = _error_of(outcome)

@@ -593,6 +593,15 @@ def test_undecodable_first_response_does_not_begin_transaction() -> None:
     assert script.sent[0].frame.transaction == script.frames[0].transaction != current.number
 
 
+def test_transaction_cannot_commit_after_undecodable_result() -> None:
+    script = Script()
+    current = begin_transaction(script)
+    with pytest.raises(errors.OutcomeUnknown):
+        statement(script, current, f.Result(0, msgspec.Raw(b"")))
+    with pytest.raises(errors.NotSupportedError):
+        next(current.commit(200))
+
+
 def test_interrupted_rollback_is_sent_again() -> None:
     """The interrupt may occur before the rollback is sent.
 
