@@ -1,7 +1,7 @@
 """The SQLite configuration that affects the results of statements.
 
-Nodes use this configuration for all connections, and the driver uses it for local reads. This
-module needs APSW, so the driver imports the module only for the `replica` option.
+Nodes use this configuration for all connections, and the driver uses it for the queries that it
+runs itself. This module needs APSW, so the driver imports the module only for those queries.
 """
 
 from __future__ import annotations

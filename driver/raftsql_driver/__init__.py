@@ -10,6 +10,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from raftsql_driver.constants import *  # noqa: F403
+from raftsql_driver.constants import sqlite_version as sqlite_version
+from raftsql_driver.constants import sqlite_version_info as sqlite_version_info
 
 apilevel: Final = "2.0"
 """The supported version of the DB-API (PEP 249)."""
@@ -17,10 +19,6 @@ threadsafety: Final = 2
 """Threads may share the module and connections, but a transaction belongs to one thread."""
 paramstyle: Final = "qmark"
 """The placeholder style, `?`. Named placeholders such as `:name` are also supported."""
-sqlite_version: Final = "3.54.1"
-"""The oldest SQLite version that nodes run. `SELECT sqlite_version()` returns the actual one."""
-sqlite_version_info: Final = (3, 54, 1)
-"""`sqlite_version` as a tuple of integers."""
 
 if TYPE_CHECKING:
     from raftsql_driver.connection.aio import AsyncConnection as AsyncConnection

@@ -6,6 +6,11 @@ from typing import Final
 
 from raftsql_common.tokens import words
 
+sqlite_version: Final = "3.54.1"
+"""The oldest SQLite version that nodes run. `SELECT sqlite_version()` returns the actual one."""
+sqlite_version_info: Final = (3, 54, 1)
+"""`sqlite_version` as a tuple of integers."""
+
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """sqlite3's default value of `autocommit`. With this value, `isolation_level` determines the
 transaction mode."""

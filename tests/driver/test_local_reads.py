@@ -332,15 +332,16 @@ def test_function_belongs_to_its_connection(nodes, options, local):
 @pytest.mark.parametrize(
     ("sql", "level", "error", "keyword"),
     [
-        ("SELECT invert(0)", "session", raftsql.OperationalError, "ZeroDivisionError"),
+        ("SELECT invert(0)", "session", raftsql.OperationalError, "user-defined function"),
         ("SELECT invert(b) FROM t", "session", raftsql.OperationalError, "no such column"),
         ("SELECT md5(invert(1))", "session", raftsql.NotSupportedError, "md5"),
     ],
 )
 def test_query_with_python_function_reports_why_it_failed(local, sql, level, error, keyword):
     local.create_function("invert", 1, lambda value: 1 / value)
-    with pytest.raises(error, match=keyword):
+    with pytest.raises(error, match=keyword) as caught:
         local.execute(sql, consistency=level)
+    assert isinstance(caught.value.__cause__, ZeroDivisionError) == ("invert(0)" in sql)
 
 
 def test_query_with_python_function_uses_cluster_if_it_is_not_eligible(local):
@@ -504,7 +505,7 @@ def test_connect_rejects_replica_that_is_not_a_path(nodes):
         raftsql.connect(nodes.url, replica=True)
 
 
-def test_only_replica_option_needs_apsw(nodes):
+def test_connecting_needs_apsw_only_with_replica_option(nodes):
     program = (
         "import sys, raftsql; sys.modules['apsw'] = None;"
         f"raftsql.connect({nodes.url!r}).read_barrier(); print('connected');"

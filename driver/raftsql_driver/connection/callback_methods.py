@@ -103,7 +103,7 @@ class CallbackMethods:
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Register a Python function that queries can call.
+        """Register a Python function that queries can call. This is experimental, and needs APSW.
 
         Such a query runs in this process, on a copy of the columns that it reads, unless it is a
         local read. A write that needs the function raises `NotSupportedError`. As in SQLite, the

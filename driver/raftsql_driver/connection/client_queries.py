@@ -7,7 +7,6 @@ therefore apply as they would to the query itself.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final
@@ -18,7 +17,7 @@ from raftsql_driver.callbacks import Definition, Need, has_time_zone_modifier
 from raftsql_driver.connection.cursor_base import RemainingRows, decode_rows
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult
-from raftsql_driver.local.copy import Copy, Query
+from raftsql_driver.local.requirement import require_apsw
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.statements import StatementTraits, statement_traits
 from raftsql_driver.state import NO_OVERRIDES, ConnectionState, Overrides, rejection
@@ -126,6 +125,9 @@ class ClientQueries:
         alone: bool,
     ) -> Steps[tuple[list[Column], list[Any]]]:
         """Run a query, and return its columns and rows. `alone` is as in `TransactionControl`."""
+        require_apsw(f"a query that needs {need}")
+        from raftsql_driver.local.copy import FAILURES, Copy, Query
+
         state, clock = self._state, self._state.cluster.state.clock
         interrupts = state.interrupts
 
@@ -143,8 +145,9 @@ class ClientQueries:
             "total_changes": state.total_changes,
         }
         is_case_sensitive = bool(state.settings & Settings.CASE_SENSITIVE_LIKE)
-        callbacks = state.features.callbacks
-        query = Query(sql[: traits.end], parameters, need, callbacks, counters, is_case_sensitive)
+        query = Query(
+            sql[: traits.end], parameters, need, state.features, counters, is_case_sensitive
+        )
         while not must_stop():  # Start again if another client has changed the schema.
             rows: list[Any] = []
             yield from read(_SCHEMA, rows.extend, sql)
@@ -156,9 +159,7 @@ class ClientQueries:
                     if copy.is_current:
                         result: tuple[list[Column], list[Any]] = yield Compute(copy.run)
                         return result
-                except errors.Error:
-                    raise
-                except sqlite3.Error as error:
+                except FAILURES as error:
                     if not must_stop():
                         raise copy.explain(error) from None
         if state.interrupts != interrupts:

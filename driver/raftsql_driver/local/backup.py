@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from raftsql_common.exact_rows import Query
 from raftsql_common.tokens import literal
 from raftsql_driver.errors import NotSupportedError
-from raftsql_driver.local.copy import without_adapters
 from raftsql_driver.sql.export import Rows, Style, walk
+
+_NATIVE_ADAPTERS: Final = [(kind, sqlite3.PrepareProtocol) for kind in (int, float, str, bytes)]
 
 
 def copy_database(query: Query, local: sqlite3.Connection) -> None:
@@ -33,8 +36,24 @@ def _insert(local: sqlite3.Connection, rows: Rows) -> None:
     insert = f"{rows.insert} ({','.join('?' * len(rows.columns))})"
     for row in rows.values:
         try:
-            local.executemany(insert, without_adapters([row]))
+            local.execute(insert, _without_adapters(row))
         except UnicodeEncodeError:  # sqlite3 can't bind TEXT that is not valid UTF-8.
             marks = ",".join(literal(value) if isinstance(value, str) else "?" for value in row)
             others = [value for value in row if not isinstance(value, str)]
-            local.executemany(f"{rows.insert} ({marks})", without_adapters([others]))
+            local.execute(f"{rows.insert} ({marks})", _without_adapters(others))
+
+
+def _without_adapters(values: Sequence[Any]) -> Sequence[Any]:
+    """Return parameters that sqlite3 stores unchanged, whichever adapters it has."""
+    if not any(key in sqlite3.adapters for key in _NATIVE_ADAPTERS):
+        return values
+    return [None if value is None else _Protected(value) for value in values]
+
+
+class _Protected(NamedTuple):
+    """A value that sqlite3 binds without applying an adapter."""
+
+    value: Any
+
+    def __conform__(self, _: object) -> Any:
+        return self.value

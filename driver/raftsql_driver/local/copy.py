@@ -1,4 +1,4 @@
-"""Runs one query with sqlite3, on an in-memory copy of the data that it reads.
+"""Runs one query on an in-memory copy of the data that it reads. This module needs APSW.
 
 The copy has the original definitions of the tables, views and indexes, so that affinities,
 collations and query plans are the same. SQLite itself tells which of them the query needs:
@@ -14,27 +14,26 @@ This module does no network I/O. `connection.client_queries` fetches the rows.
 
 from __future__ import annotations
 
-import sqlite3
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
+from functools import cache, partial
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from raftsql_common.frames import Column, encode
+import apsw
+
+from raftsql_common.frames import Column
 from raftsql_common.tokens import ascii_upper, literal, quoted, tokenize, words
 from raftsql_driver import errors
-from raftsql_driver.callbacks import Callbacks, Definition, Need
+from raftsql_driver.callbacks import ClientFeatures, Definition, Need
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
-from raftsql_driver.sql.statements import without_parameters
+from raftsql_driver.local import functions, sqlite
 
 MAX_COPY_BYTES: Final = 64 << 20
 """Maximum size of the copy, including its indexes, and also of the query's result."""
-
-ROW_OVERHEAD_BYTES: Final = 64
-"""Estimated memory of a result row's Python objects."""
 
 PAGE_BYTES: Final = 4096
 
@@ -51,9 +50,8 @@ _IMPLICIT_JOINS: Final = words("natural using")
 
 _INTERNAL_PREFIXES: Final = ("SQLITE_", "PRAGMA_")
 
-_INTERNAL_TABLES: Final = words("bytecode dbstat tables_used")
-
-_TYPE_MARKER: Final = "BLOB_"
+FAILURES: Final = (apsw.Error, UnicodeDecodeError)
+"""The exceptions that `Copy.explain` translates."""
 
 
 class _TableColumn(NamedTuple):
@@ -88,19 +86,20 @@ class Query(NamedTuple):
     parameters: Any
     need: Need
     """The reason why no node can run the query."""
-    callbacks: Callbacks
+    features: ClientFeatures
     counters: dict[str, int]
     """The results of `changes()` and the similar functions, by name."""
     is_like_case_sensitive: bool
 
 
 class Copy:
-    """The in-memory database for one query. Its methods may raise sqlite3's errors."""
+    """The in-memory database for one query. Its methods may raise `FAILURES`."""
 
     def __init__(self, query: Query, schema: list[Definition], must_stop: Callable[[], bool]):
         self._query = query
         self._schema = schema
         self._created: list[Definition] = []
+        self._columns: list[Column] = []
         self._transfers: list[_Transfer] = []
         self._fetched_schema: dict[str, str] = {}
         self._is_closed = False
@@ -109,29 +108,26 @@ class Copy:
         self._database = self._connect()
         self._database.set_progress_handler(lambda: self._is_closed or must_stop(), PROGRESS_STEPS)
 
-    def _connect(self) -> sqlite3.Connection:
-        database = sqlite3.connect(
-            ":memory:", isolation_level=None, check_same_thread=False, cached_statements=0
-        )
-        database.executescript(f"""
-            PRAGMA page_size = {PAGE_BYTES};
-            PRAGMA max_page_count = {MAX_COPY_BYTES // PAGE_BYTES};
-            PRAGMA foreign_keys = OFF;
-            PRAGMA ignore_check_constraints = ON;
-        """)
+    def _connect(self) -> apsw.Connection:
+        database = apsw.Connection(":memory:")
+        sqlite.configure(database)
+        database.pragma("page_size", PAGE_BYTES)
+        database.pragma("max_page_count", MAX_COPY_BYTES // PAGE_BYTES)
+        database.pragma("foreign_keys", False)
+        database.pragma("ignore_check_constraints", True)
         if self._query.is_like_case_sensitive:
             database.execute("PRAGMA case_sensitive_like = ON")
         for name, value in self._query.counters.items():
-            database.create_function(name, 0, value.__int__)
-        for (_, name, count), (form, function, is_deterministic) in self._query.callbacks.items():
-            if form == "scalar":
-                database.create_function(name, count, function, deterministic=is_deterministic)
-            elif form == "aggregate":
-                database.create_aggregate(name, count, function)
-            elif form == "window":
-                database.create_window_function(name, count, function)
-            else:
-                database.create_collation(name, function)
+            database.create_scalar_function(name, partial(int, value), 0)
+        features = self._query.features
+        for key, callback in features.callbacks.items():
+            # As on a node, Django and SQLAlchemy don't replace SQLite's own functions.
+            if (
+                key in features.added
+                or key in features.overrides
+                or key.name not in _own_functions()
+            ):
+                functions.register(database, key, callback)
         return database
 
     def close(self) -> None:
@@ -174,7 +170,7 @@ class Copy:
         while True:
             try:
                 return self._columns_read()
-            except sqlite3.OperationalError as error:
+            except apsw.SQLError as error:
                 name = ascii_upper(str(error).removeprefix("no such table: "))
                 missing = relations.pop(name.removeprefix("MAIN."), None)
                 if missing is None:
@@ -183,19 +179,23 @@ class Copy:
 
     def _columns_read(self) -> dict[str, set[str]]:
         reads: dict[str, set[str]] = defaultdict(set)
+        calls: set[str] = set()
 
-        def record(action: int, table: str | None, column: str | None, *_: object) -> int:
-            if action == sqlite3.SQLITE_READ:
-                reads[table or ""].add(column or "")
-            return sqlite3.SQLITE_OK
+        def record(action: int, table: str | None, name: str | None, *_: object) -> int:
+            if action == apsw.SQLITE_READ:
+                reads[table or ""].add(name or "")
+            elif action == apsw.SQLITE_FUNCTION:
+                calls.add(ascii_upper(name or ""))
+            return apsw.SQLITE_OK
 
-        # In older versions of SQLite, the first use of json_each() appears to read sqlite_master.
-        self._execute("EXPLAIN QUERY PLAN ").close()
-        self._database.set_authorizer(record)
+        self._database.authorizer = record
         try:
-            self._execute("EXPLAIN ").close()
+            self._columns = sqlite.describe(self._database, self._query.sql, self._query.parameters)
         finally:
-            self._database.set_authorizer(None)
+            self._database.authorizer = None
+        calls -= {key.name for key in self._query.features.added}
+        if forbidden := calls & sqlite.FORBIDDEN_FUNCTIONS:
+            raise errors.NotSupportedError(f"{min(forbidden).lower()}() is not allowed")
         for table in sorted(reads, reverse=True):
             self._reject_internal(table)
         return reads
@@ -204,7 +204,7 @@ class Copy:
         """Reject a table that would describe the copy instead of the cluster's database."""
         name = ascii_upper(table)
         is_own = any(each.name == table for each in self._created)
-        if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in _INTERNAL_TABLES):
+        if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in sqlite.NODE_TABLES):
             raise self._unsupported(f"read SQLite's internal table {table}")
 
     def _create(self, relation: Definition) -> None:
@@ -213,13 +213,13 @@ class Copy:
             raise self._unsupported(f"read the virtual table {relation.name}")
         try:
             self._database.execute(relation.sql)
-        except sqlite3.OperationalError as error:
+        except apsw.SQLError as error:
             raise self._unsupported(f"read the {relation.type} {relation.name} ({error})") from None
         self._created.append(relation)
         for index in self._schema:
             if index.type == "index" and index.table == relation.name:
-                # Only the plan changes if this SQLite lacks a function that the index calls.
-                with suppress(sqlite3.OperationalError):
+                # Only the plan changes if the index calls a function that only the nodes have.
+                with suppress(apsw.SQLError):
                     self._database.execute(index.sql)
                     self._created.append(index)
 
@@ -237,7 +237,7 @@ class Copy:
         if reads is not None and not has_expressions and stored == columns:
             needed = reads | {name for name, _ in indexed}
             copied = [column for column in stored if column.is_key or column.name in needed]
-        names = rowid_name(self._database, table, [column.name for column in columns])
+        names = _rowid_name(self._database, table, [column.name for column in columns])
         names += [quoted(column.name) for column in copied]
         values = dict.fromkeys(names or [quoted(stored[0].name)], "?")
         fetched = list(values)
@@ -261,7 +261,7 @@ class Copy:
                 continue
             _, columns, insert = self._transfers[tag]
             values = map(itemgetter(slice(1, 1 + len(columns))), group)
-            self._database.executemany(insert, without_adapters(values))
+            self._database.executemany(insert, values)
         self._database.execute("COMMIT")
 
     @property
@@ -274,59 +274,28 @@ class Copy:
     def run(self) -> tuple[list[Column], list[Any]]:
         """Run the query, and return its columns and rows. Any thread may call this method."""
         with self._running, closing(self._database):
-            cursor = self._execute()
-            names = [column[0] for column in cursor.description]
-            rows, size = [], 0
-            for row in cursor:
-                size += len(encode(row)) + ROW_OVERHEAD_BYTES
-                if size > MAX_COPY_BYTES:
-                    raise self._too_large("its result", "return fewer rows")
-                rows.append(row)
-            return list(map(Column, names, self._declared_types())), rows
-
-    def _execute(self, prefix: str = "") -> sqlite3.Cursor:
-        parameters = self._query.parameters or ()
-        if _adapts():
-            parameters = _protect(parameters)
-        return self._database.execute(prefix + self._query.sql, parameters)
-
-    def _declared_types(self) -> list[str | None]:
-        """Return the declared type of each result column, which sqlite3 doesn't expose.
-
-        The columns of a view have these types, but SQLite adds types for expressions, and replaces
-        types that contradict an affinity. The view is therefore created in another database, in
-        which each type is encoded in a name that has no affinity.
-        """
-        with closing(self._connect()) as database:
-            for kind, name, _, sql in self._created:
-                if kind != "table":
-                    database.execute(sql)
-                    continue
-                columns = ", ".join(
-                    f"{quoted(column.name)} {_TYPE_MARKER}{column.type.encode().hex()}"
-                    for column in self._columns_of(name)
-                )
-                database.execute(f"CREATE TABLE {quoted(name)}({columns})")
-            database.execute(f"CREATE TEMP VIEW raftsql AS {without_parameters(self._query.sql)}")
-            types = database.execute("SELECT type FROM pragma_table_info('raftsql')").fetchall()
-        encoded = (kind.partition(_TYPE_MARKER)[2] for (kind,) in types)
-        return [bytes.fromhex(kind).decode() or None for kind in encoded]
+            cursor = self._database.execute(self._query.sql, self._query.parameters)
+            rows = sqlite.fetch(cursor, MAX_COPY_BYTES)
+        if rows is None:
+            raise self._too_large("its result", "return fewer rows")
+        return self._columns, rows
 
     # Errors.
 
-    def explain(self, error: sqlite3.Error) -> errors.Error:
-        """Return the driver's exception for an error of sqlite3."""
-        message, code = str(error), getattr(error, "sqlite_errorcode", None)
-        if code == sqlite3.SQLITE_FULL:
+    def explain(self, error: Exception) -> errors.Error:
+        """Return the driver's exception for one of `FAILURES`."""
+        message = str(error)
+        if isinstance(error, apsw.BindingsError):
+            return errors.ProgrammingError(message)
+        if isinstance(error, UnicodeDecodeError):
+            return errors.sql_error(f"a TEXT value is not valid UTF-8 ({error}); cast it to BLOB")
+        if isinstance(error, apsw.FullError):
             hint = "read fewer columns, use a local read, or filter the rows in the application"
             return self._too_large("the columns that it reads", hint)
         name = message.removeprefix("no such function: ")
         if ascii_upper(name) in BUILT_IN_FUNCTIONS:
             return self._unsupported(f"call {name}(), which only the nodes have")
-        if code is not None:
-            return errors.from_sqlite(code, message)
-        kind: type[errors.Error] = getattr(errors, type(error).__name__)
-        return kind(message)
+        return errors.from_sqlite(getattr(error, "extendedresult", apsw.SQLITE_ERROR), message)
 
     def _unsupported(self, action: str) -> errors.Error:
         return errors.NotSupportedError(
@@ -341,40 +310,19 @@ class Copy:
         )
 
 
-def rowid_name(database: sqlite3.Connection, table: str, columns: list[str]) -> list[str]:
+def _rowid_name(database: apsw.Connection, table: str, columns: list[str]) -> list[str]:
     """Return one name that refers to a table's rowid, or nothing if there is none."""
     taken = set(map(ascii_upper, columns))
     for name in _ROWID_NAMES:
         if name not in taken:
-            with suppress(sqlite3.OperationalError):  # The table is WITHOUT ROWID.
+            with suppress(apsw.SQLError):  # The table is WITHOUT ROWID.
                 database.execute(f"SELECT {name} FROM {quoted(table)}")
                 return [name]
     return []
 
 
-def without_adapters(rows: Iterable[Any]) -> Iterable[Any]:
-    """Return rows of parameters that sqlite3 stores unchanged, whichever adapters it has."""
-    return map(_protect, rows) if _adapts() else rows
-
-
-_NATIVE_ADAPTERS: Final = [(kind, sqlite3.PrepareProtocol) for kind in (int, float, str, bytes)]
-
-
-def _adapts() -> bool:
-    """Return whether the program has told sqlite3 to adapt a type that SQLite stores directly."""
-    return any(key in sqlite3.adapters for key in _NATIVE_ADAPTERS)
-
-
-class _Protected(NamedTuple):
-    """A value that sqlite3 binds without applying an adapter."""
-
-    value: Any
-
-    def __conform__(self, _: object) -> Any:
-        return self.value
-
-
-def _protect(values: Any) -> Any:
-    if isinstance(values, dict):
-        return dict(zip(values, _protect(values.values()), strict=True))
-    return [None if value is None else _Protected(value) for value in values]
+@cache
+def _own_functions() -> frozenset[str]:
+    """Return the uppercase names of SQLite's own functions."""
+    with closing(apsw.Connection(":memory:")) as empty:
+        return frozenset(ascii_upper(row[0]) for row in empty.execute("PRAGMA function_list"))

@@ -19,6 +19,7 @@ from raftsql_common import routing
 from raftsql_common.frames import Page, Settings
 from raftsql_driver.errors import Error, QueryCancelled
 from raftsql_driver.failover import retries
+from raftsql_driver.local.requirement import require_apsw
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.state import ConnectionState, Overrides
@@ -45,7 +46,8 @@ class LocalReads:
 
     def __init__(self, state: ConnectionState) -> None:
         """Check the directory. Raises InterfaceError if it can't be used."""
-        from raftsql_driver.local.replica import shared_replica  # This import requires APSW.
+        require_apsw("the replica option")
+        from raftsql_driver.local.replica import shared_replica
 
         self._state = state
         self._cluster_id = state.cluster.cluster_id

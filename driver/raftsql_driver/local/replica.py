@@ -27,16 +27,16 @@ import re
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakSet
 
-import msgspec
+import apsw
 
-from raftsql_common import platform
+from raftsql_common import platform, sqlite_config
 from raftsql_common.frames import Column
 from raftsql_common.platform import monotonic
 from raftsql_common.replica_status import (
@@ -47,25 +47,11 @@ from raftsql_common.replica_status import (
     decode_status,
 )
 from raftsql_common.tokens import ascii_upper, words
-from raftsql_driver.callbacks import NO_CALLBACKS, Callback, CallbackKey, Callbacks
+from raftsql_driver.callbacks import NO_CALLBACKS, Callbacks
 from raftsql_driver.constants import TIME_ZONE_FUNCTIONS
-from raftsql_driver.errors import (
-    InterfaceError,
-    QueryCancelled,
-    TimedOut,
-    sql_error,
-)
+from raftsql_driver.errors import InterfaceError, QueryCancelled, TimedOut
+from raftsql_driver.local import functions, sqlite
 from raftsql_driver.steps import Cause, Declined, LocalQuery, LocalRows
-
-try:
-    import apsw
-
-    from raftsql_common import sqlite_config
-except ImportError as error:
-    raise InterfaceError(
-        f"the replica option requires APSW ({error}); run pip install 'raftsql[replica]', or remove"
-        " the option"
-    ) from error
 
 MAX_AGE_SECONDS: Final = 2.0
 """Maximum time since the node was last known to be up to date. A healthy node confirms this ten
@@ -73,9 +59,6 @@ times a second. After this time, the node is considered stopped or partitioned."
 
 MAX_RESULT_BYTES: Final = 16 << 20
 """Maximum size of a local result. A larger result comes from a node, one page at a time."""
-
-ROW_OVERHEAD_BYTES: Final = 64
-"""Estimated memory of a row's Python objects, which counts toward `MAX_RESULT_BYTES`."""
 
 PROGRESS_STEPS: Final = 10_000
 """The number of SQLite VM steps between two checks of a running query, which is about 0.2 ms."""
@@ -99,17 +82,11 @@ _INDEX_SQL: Final = "SELECT max(log_index) FROM main.sqlite_raftsql_position"
 _INTERNAL_NAME: Final = re.compile(r"(?<![a-z0-9_])(sqlite|pragma)_", re.IGNORECASE)
 """Matches the names of the tables and functions that describe SQLite or the node itself."""
 
-_NODE_FUNCTIONS: Final = words(
-    """
-    changes last_insert_rowid total_changes
-    fts3_tokenizer fts5 geopoly_debug load_extension matchinfo offsets optimize rtreecheck
-    """
+_NODE_FUNCTIONS: Final = sqlite.FORBIDDEN_FUNCTIONS | words(
+    "changes last_insert_rowid total_changes"
 )
 """The SQLite functions that nodes override or forbid. The functions that nodes add are not listed,
 because a query that calls them fails to compile locally."""
-
-_NODE_TABLES: Final = words("bytecode carray dbstat fts3tokenize fts4aux tables_used")
-"""The built-in virtual tables that nodes restrict or forbid."""
 
 _QUERY_ERRORS: Final = (
     apsw.SQLError,
@@ -118,10 +95,9 @@ _QUERY_ERRORS: Final = (
     apsw.MismatchError,
     apsw.RangeError,
     apsw.TooBigError,
+    UnicodeError,
 )
-"""The SQLite errors that are caused by the query, and not by the file."""
-
-_encode: Final = msgspec.msgpack.Encoder().encode
+"""The errors that are caused by the query, and not by the file."""
 
 _NOT_SERVING: Final = Declined(
     Cause.UNAVAILABLE, "the local node is stopped, busy or disconnected from the cluster"
@@ -404,12 +380,7 @@ class Reader:
         self._view, self._cursor = connection.cursor(), connection.cursor()
 
     def _configure(self, connection: apsw.Connection) -> None:
-        for limit, maximum in sqlite_config.LIMITS.items():
-            connection.limit(limit, maximum)
-        for option, setting in sqlite_config.READER_CONFIG.items():
-            connection.config(option, setting)
-        for pragma, value in sqlite_config.PRAGMAS.items():
-            connection.execute(f"PRAGMA {pragma} = {value}").fetchall()
+        sqlite.configure(connection)
         connection.pragma("cache_size", -(CACHE_BYTES >> 10))
         connection.authorizer = self._authorize
         connection.set_progress_handler(self._must_stop, PROGRESS_STEPS)
@@ -435,12 +406,8 @@ class Reader:
             result = self._fetch(query)
         except apsw.InterruptError:
             return self._interrupted(query, timeout, inline)
-        except Exception as error:
-            if isinstance(error, apsw.Error) and not isinstance(error, _QUERY_ERRORS):
-                raise
-            if isinstance(error, apsw.Error | UnicodeError) or not query.callbacks:
-                return Declined(Cause.FAILED, str(error))
-            raise sql_error(f"user-defined function raised exception: {error!r}") from error
+        except _QUERY_ERRORS as error:
+            return Declined(Cause.FAILED, str(error))
         finally:
             self._query = None
             next(self._view, None)
@@ -469,17 +436,14 @@ class Reader:
             if _INTERNAL_NAME.search(sql):
                 return _unsupported("only a node can use names that start with sqlite_ or pragma_")
             columns = self._describe(query)
-        rows, size = [], 0
         try:
-            for row in self._cursor.execute(sql, query.parameters):
-                size += len(_encode(row)) + ROW_OVERHEAD_BYTES
-                if size > MAX_RESULT_BYTES:
-                    self._reset_cursor()
-                    return _unsupported(f"its result exceeds {MAX_RESULT_BYTES >> 20} MiB")
-                rows.append(row)
+            rows = sqlite.fetch(self._cursor.execute(sql, query.parameters), MAX_RESULT_BYTES)
         except Exception:
             self._reset_cursor()
             raise
+        if rows is None:
+            self._reset_cursor()
+            return _unsupported(f"its result exceeds {MAX_RESULT_BYTES >> 20} MiB")
         return columns, rows
 
     def _reset_cursor(self) -> None:
@@ -488,16 +452,7 @@ class Reader:
 
     def _describe(self, query: LocalQuery) -> list[Column]:
         """Compile a query without running it, and remember its columns."""
-        columns: list[Column] = []
-
-        def stop_before_running(cursor: apsw.Cursor, *_: object) -> bool:
-            columns.extend(Column(*column) for column in cursor.get_description())
-            return False
-
-        with closing(self._connection.cursor()) as cursor, suppress(apsw.ExecTraceAbort):
-            cursor.exec_trace = stop_before_running
-            # A cached statement would have the columns of an earlier schema.
-            cursor.execute(query.sql, query.parameters, can_cache=False)
+        columns = sqlite.describe(self._connection, query.sql, query.parameters)
         if len(self._columns) >= MAX_STATEMENTS:
             self._columns.clear()
         self._columns[query.sql] = columns
@@ -538,7 +493,7 @@ class Reader:
                 or (name in TIME_ZONE_FUNCTIONS and not self.is_utc)
             )
             return apsw.SQLITE_OK if is_local else apsw.SQLITE_DENY
-        if action == apsw.SQLITE_READ and ascii_upper(table or "") in _NODE_TABLES:
+        if action == apsw.SQLITE_READ and ascii_upper(table or "") in sqlite.NODE_TABLES:
             return apsw.SQLITE_DENY
         if action == apsw.SQLITE_READ and _INTERNAL_NAME.match(table or ""):
             if view is not None:
@@ -552,33 +507,10 @@ class Reader:
         if callbacks != self._callbacks:
             self._columns.clear()
             for key in self._callbacks:
-                _register(self._connection, key, None)
+                functions.unregister(self._connection, key)
             for key, callback in callbacks.items():
-                _register(self._connection, key, callback)
+                functions.register(self._connection, key, callback)
         self._callbacks = callbacks
-
-
-def _register(connection: apsw.Connection, key: CallbackKey, callback: Callback | None) -> None:
-    """Register a callback that follows sqlite3's conventions, or remove it."""
-    _, name, count = key
-    if key.kind == "collation":
-        connection.create_collation(name, callback and callback.function)
-    elif callback is None or callback.form == "scalar":
-        connection.create_scalar_function(name, callback and callback.function, count)
-    elif callback.form == "aggregate":
-        start = partial(_start_aggregate, callback.function, ("step", "finalize"))
-        connection.create_aggregate_function(name, start, count)
-    else:
-        methods = ("step", "finalize", "value", "inverse")
-        connection.create_window_function(
-            name, partial(_start_aggregate, callback.function, methods), count
-        )
-
-
-def _start_aggregate(create: Callable[[], Any], methods: tuple[str, ...]) -> Any:
-    """Return a new aggregate object, followed by the functions that APSW calls with it."""
-    aggregate = create()
-    return aggregate, *(getattr(type(aggregate), method) for method in methods)
 
 
 _replicas: Final[dict[Path, Replica]] = {}

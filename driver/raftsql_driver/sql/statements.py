@@ -99,11 +99,6 @@ def numbered_parameters(sql: str) -> list[str]:
     return names
 
 
-def without_parameters(sql: str) -> str:
-    """Return a statement with NULL in place of each parameter."""
-    return _PARAMETER.sub(lambda match: " NULL " if match[1] else match[0], sql)
-
-
 def parameter_names(sql: str) -> tuple[str, ...]:
     """Return the names of a statement's named parameters, without the prefix character."""
     return _cached_names(sql) if len(sql) <= MAX_CACHED_LENGTH else _parameter_names(sql)

@@ -6,12 +6,14 @@ import asyncio
 import math
 import re
 import sqlite3
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
+import apsw
 import pytest
 
 import raftsql
@@ -60,6 +62,7 @@ QUERIES = [
     "SELECT CAST(born AS TEXT), coalesce(born, shout(1)), born FROM person",
     'SELECT shout(id) AS "a [date]" FROM person WHERE 0',
     "SELECT add_up(id), typeof(max(height)) FROM person",
+    "SELECT add_up(id), moving(id) FROM person WHERE 0",
     "SELECT moving(id) OVER (ORDER BY id ROWS 1 PRECEDING) FROM person",
     "SELECT city FROM town ORDER BY city COLLATE backward",
     "SELECT shout(last_insert_rowid()), changes()",
@@ -176,6 +179,42 @@ def test_copies_rows_of_many_pages(nodes: Nodes, commits: bool) -> None:
             connection.commit()
         rows = connection.execute("SELECT add_up(a), add_up(length(b)) FROM t").fetchall()
         assert rows == [(25_000, 10_000_000)]
+
+
+@pytest.mark.e2e
+@pytest.mark.slow
+def test_python_function_does_not_change_results_of_built_in_functions(nodes: Nodes) -> None:
+    select = r"""SELECT strftime('%F', at), strftime('%G-%V', at), datetime(at, 'subsec'),
+        date(at, '+1 month', 'floor'), round(price, 2), floor(price), '"a\u0000b"' ->> '$',
+        "no column", sqlite_version() FROM sale WHERE"""
+    with closing(raftsql.connect(nodes.url, autocommit=True)) as connection:
+        connection.execute("CREATE TABLE sale AS SELECT 1 id, 2.675 price, '2026-01-31' at")
+        connection.create_function("same", 1, lambda value: value)
+        connection.create_function("floor", 1, math.floor)  # As SQLAlchemy does.
+        expected = connection.execute(f"{select} id = 1").fetchall()
+        assert repr(connection.execute(f"{select} same(id) = 1").fetchall()) == repr(expected)
+
+
+@pytest.mark.parametrize("version", [None, "3.46.0", "3.999.0"])
+def test_query_needs_apsw_with_sqlite_of_nodes(
+    people: Connection, monkeypatch: pytest.MonkeyPatch, version: str | None
+) -> None:
+    if version is None:
+        monkeypatch.setitem(sys.modules, "apsw", None)
+    else:
+        monkeypatch.setattr(apsw, "sqlite_lib_version", lambda: version)
+    with pytest.raises(raftsql.InterfaceError, match=r"raftsql\[replica\]"):
+        people.execute("SELECT shout(1)")
+    assert people.execute("SELECT 1").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("method", ["__init__", "step", "inverse", "value", "finalize"])
+def test_failing_aggregate_names_its_method(people: Connection, method: str) -> None:
+    people.create_window_function("bad", 1, type("Bad", (Sum,), {method: lambda *_: 1 / 0}))
+    window = "" if method == "finalize" else "OVER (ROWS 1 PRECEDING)"
+    with pytest.raises(raftsql.OperationalError, match=method) as caught:
+        people.execute(f"SELECT bad(id) {window} FROM person")
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
 def test_query_starts_again_if_schema_changes(
@@ -384,6 +423,8 @@ def test_function_can_use_its_connection_but_not_its_cursor(
         ("SELECT shout(a) FROM town", raftsql.OperationalError, "no such column"),
         ("SELECT shout(1, 2)", raftsql.OperationalError, "number of arguments"),
         ("SELECT shout(?)", raftsql.ProgrammingError, "bindings"),
+        ("SELECT shout(CAST(x'ff' AS TEXT))", raftsql.OperationalError, "UTF-8"),
+        ("SELECT shout(fts3_tokenizer('simple'))", raftsql.NotSupportedError, "fts3_tokenizer"),
         ("SELECT shout(md5('a'))", raftsql.NotSupportedError, "md5"),
         ("SELECT shout(name) FROM sqlite_master", raftsql.NotSupportedError, "sqlite_master"),
         ("SELECT shout(seq) FROM sqlite_sequence", raftsql.NotSupportedError, "sqlite_sequence"),
