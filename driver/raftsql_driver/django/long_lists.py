@@ -54,6 +54,4 @@ def _as_json(items: Sequence[Any]) -> str | None:
     values = conversion.parameters("", items) or ()
     if not _JSON_TYPES.issuperset(map(type, values)):
         return None
-    array = json.dumps(values, ensure_ascii=False, separators=(",", ":"))
-    # A query with Python functions may run on an older SQLite, which cuts a JSON string at a NUL.
-    return None if r"\u0000" in array else array
+    return json.dumps(values, ensure_ascii=False, separators=(",", ":"))
