@@ -251,7 +251,8 @@ def split_words(line: str) -> list[str]:
     import shlex  # Imported here because the driver and `raftsql -c` don't need it.
 
     lexer = shlex.shlex(line, posix=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
+    lexer.whitespace_split = True
+    lexer.commenters = ""
     lexer.escape = "" if IS_WINDOWS else "\\"
     return list(lexer)
 

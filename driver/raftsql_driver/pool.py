@@ -54,9 +54,12 @@ class _Pool(Generic[C, R]):
                 f"invalid pool size: min_size={min_size}, max_size={max_size}; min_size must not be"
                 " negative, and max_size must be at least 1 and at least min_size"
             )
-        self.conninfo, self.kwargs = conninfo, kwargs or {}
+        self.conninfo = conninfo
+        self.kwargs = kwargs or {}
         self.min_size, self.max_size = min_size, max_size
-        self.name, self.timeout, self.max_waiting = name, timeout, max_waiting
+        self.name = name
+        self.timeout = timeout
+        self.max_waiting = max_waiting
         self._configure: Callable[[C], R] | None = configure
         self._reset: Callable[[C], R] | None = reset
         self._closed = not open
@@ -201,7 +204,9 @@ class _Pool(Generic[C, R]):
 
         This state belonged to the parent's threads, which don't exist in the child.
         """
-        self._lock, self._waiting, self._in_use = threading.Lock(), deque(), 0
+        self._lock = threading.Lock()
+        self._waiting = deque()
+        self._in_use = 0
         self._forks += 1
 
 
@@ -304,7 +309,8 @@ class ConnectionPool(_Pool[Connection, None]):
             PoolClosed: The pool is not open.
             Unavailable: No node could be reached.
         """
-        waiter, connection = threading.Event(), None
+        waiter = threading.Event()
+        connection = None
         self._enqueue(waiter)
         try:
             waiter.wait(min(self.timeout if timeout is None else timeout, MAX_TIMEOUT_S))
@@ -430,7 +436,8 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
         Raises:
             Error: See [`ConnectionPool.getconn()`][raftsql.ConnectionPool.getconn].
         """
-        waiter, connection = asyncio.Event(), None
+        waiter = asyncio.Event()
+        connection = None
         self._enqueue(waiter)
         try:
             if not waiter.is_set():

@@ -14,6 +14,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Final, TypedDict
@@ -114,15 +115,21 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
         "file",
         help="Output file, object store URL (s3://...), or - for standard output. With --all, a "
         "directory",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--node", type=int, metavar="N",
+        "--node",
+        type=int,
+        metavar="N",
         help="Back up node N's local data, which works without a quorum but may be stale",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--encrypt-to", type=_recipient, action="append", default=[], metavar="KEY",
+        "--encrypt-to",
+        type=_recipient,
+        action="append",
+        default=[],
+        metavar="KEY",
         help="Encrypt the backup to this public age key. Repeat the option for several recipients",
-    )  # fmt: skip
+    )
     add_arguments(
         parser,
         switch("--all", "Back up every database, with its users, into a directory")
@@ -133,9 +140,13 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
     compression = parser.add_mutually_exclusive_group()
     for method in METHODS:
         compression.add_argument(
-            f"--{method}", dest="compression", action="store_const", const=method, default="",
+            f"--{method}",
+            dest="compression",
+            action="store_const",
+            const=method,
+            default="",
             help=f"Compress the backup with {method}",
-        )  # fmt: skip
+        )
 
 
 def _recipient(text: str) -> str:
@@ -150,13 +161,15 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         return backup_all(admin.main, options)
     if not options.encrypt_to:
         check_unencrypted_name(options.file)
-    directory, store = Path(gettempdir()), None
+    directory = Path(gettempdir())
+    store = None
     if "://" in options.file:
         store = _uploader(options.file, force=options.force)
     elif options.file != "-":
         target = Path(options.file).resolve()  # Replace the target of a symlink, not the link.
         check_target(target, force=options.force)
-        directory, store = target.parent, lambda path: files.publish(path, target)
+        directory = target.parent
+        store = partial(files.publish, target=target)
     node = "" if options.node is None else admin.address_of(options.node)
     started = time.monotonic()
     # The target directory of an encrypted backup must never contain plaintext.
@@ -175,7 +188,9 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         else:
             store(copy)
     seconds = time.monotonic() - started
-    index, size, digest = received.index, received.size_bytes, received.digest.hex()
+    index = received.index
+    size = received.size_bytes
+    digest = received.digest.hex()
     if options.json:
         result = {"file": options.file, "index": index, "size_bytes": size, "digest": digest}
         print(json.dumps(result | {"seconds": round(seconds, 3), "left_out": left_out}))
@@ -222,14 +237,19 @@ def _seconds(text: str) -> float:
 
 def _verify_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--file", type=Path, metavar="FILE",
+        "--file",
+        type=Path,
+        metavar="FILE",
         help="Also compare this backup file with the cluster's data",
-    )  # fmt: skip
+    )
     identity_flag(parser)
     parser.add_argument(
-        "--timeout", type=_seconds, default=600.0, metavar="SECONDS",
+        "--timeout",
+        type=_seconds,
+        default=600.0,
+        metavar="SECONDS",
         help="Maximum time in seconds to wait for the slowest node (default: 600)",
-    )  # fmt: skip
+    )
 
 
 class _FileComparison(TypedDict):
@@ -321,8 +341,11 @@ def _compare_file(path: Path, name: Path, report: VerifyResponse) -> _FileCompar
     schema_differs = checksum.schema.hex() != report["schema"]
     equal = not differing and not schema_differs
     return {
-        "path": str(name), "equal": equal, "schema_differs": schema_differs, "tables": differing,
-    }  # fmt: skip
+        "path": str(name),
+        "equal": equal,
+        "schema_differs": schema_differs,
+        "tables": differing,
+    }
 
 
 def _print_verify(report: VerifyResponse, file: _FileComparison | None = None) -> None:
@@ -394,20 +417,27 @@ def _history_flags(parser: argparse.ArgumentParser) -> None:
         "table", nargs="?", help="List only statements that mention this table (default: all)"
     )
     parser.add_argument(
-        "--last", type=int, default=20, metavar="N",
+        "--last",
+        type=int,
+        default=20,
+        metavar="N",
         help="Maximum number of statements to list (default: 20)",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--until", type=parse_time, metavar="TIME",
+        "--until",
+        type=parse_time,
+        metavar="TIME",
         help="List only writes up to this UTC time (default: all)",
-    )  # fmt: skip
+    )
     archive_flags(parser)
 
 
 def _history(admin: AdminClient, options: argparse.Namespace) -> int:
     archive = choose_archive(admin, ArchiveChoice.of(options)).archive
-    available, writes = archive.describe_range(), list[LoggedWrite]()
-    table, until_ms = options.table or "", options.until or END_OF_TIME_MS
+    available = archive.describe_range()
+    writes = list[LoggedWrite]()
+    table = options.table or ""
+    until_ms = options.until or END_OF_TIME_MS
     with Progress() as progress:
         for since_ms, so_far in newest_writes(archive, table, last=options.last, until_ms=until_ms):
             progress.show(f"reading writes before {format_time(since_ms)}")

@@ -57,7 +57,8 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError("--all writes a directory of SQLite files; omit --sql, and don't use -")
     if not options.encrypt_to:
         check_unencrypted_name(options.file)
-    started, destination = time.monotonic(), files.destination(options.file)
+    started = time.monotonic()
+    destination = files.destination(options.file)
     node = "" if options.node is None else main.address_of(options.node)
     if node:  # Listing the databases needs a quorum.
         others = main.other_databases(node)
@@ -77,7 +78,9 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
         _check_cluster(options.file, cluster)
         _check_cluster(_incomplete_location(options.file), cluster)
         scratch = _prepare(destination, replaced, force=options.force)
-        saved, missing, written = [], {}, {}
+        saved = []
+        missing = {}
+        written = {}
         for name, file in names.items():
             path = written[name] = stack.enter_context(files.temporary_file(scratch))
             try:
@@ -185,7 +188,9 @@ def _save(
             f"{problem}: not enough disk space in {target.parent} or in {gettempdir()}"
         ) from error
     users = msgspec.convert(accounts, list[SavedUser])
-    index, size, digest = received.index, received.size_bytes, received.digest.hex()
+    index = received.index
+    size = received.size_bytes
+    digest = received.digest.hex()
     return SavedDatabase(admin.database, file, index, size, digest, users)
 
 

@@ -179,9 +179,14 @@ class ClientService:
         assert self._forwarder is not None, "attach() has been called"
         self.admission.prepare()
         context = StreamContext(
-            self.database, self.authenticator, self.admission, self.quotas, self._forwarder,
-            self.request_metrics, self.tracing,
-        )  # fmt: skip
+            self.database,
+            self.authenticator,
+            self.admission,
+            self.quotas,
+            self._forwarder,
+            self.request_metrics,
+            self.tracing,
+        )
         stream = ClientStream(context, caller, responses)
         stream.requests.client = client
         self.streams.add(stream)

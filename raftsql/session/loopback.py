@@ -69,7 +69,8 @@ class _LoopbackWire:
     """
 
     def __init__(self, service: ClientService, stream: ClientStream) -> None:
-        self.service, self.stream = service, stream
+        self.service = service
+        self.stream = stream
 
     def close(self) -> None:
         """Release the client's transactions and cursors."""
@@ -100,7 +101,8 @@ class LoopbackStream(AsyncStream):
         if self._admitting is not None or not self._waiting:
             return
         batch, self._waiting = self._waiting, []
-        stream, service = self._node.stream, self._node.service
+        stream = self._node.stream
+        service = self._node.service
         if not service.admission.is_ready or inline_count(batch) < len(batch):
             self._admitting = spawn(self._admit(batch))
             return

@@ -239,7 +239,8 @@ class Responder(msgspec.Struct):
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         """Send a page of encoded rows, and keep a cursor for the rest of the result."""
-        requests, size = self.requests, len(page.rows) + size_of_columns(page.columns)
+        requests = self.requests
+        size = len(page.rows) + size_of_columns(page.columns)
         if not requests.responses.has_room(size):
             if page.more is not None:
                 page.more.close()
@@ -266,7 +267,8 @@ class Responder(msgspec.Struct):
 
     def relay(self, frame: frames.ServerFrame, upstream: Upstream) -> None:
         """Send the leader's response to a forwarded request."""
-        requests, size = self.requests, size_of(frame)
+        requests = self.requests
+        size = size_of(frame)
         if isinstance(frame, frames.Page):
             rest = RemoteCursor(upstream, frame.cursor) if frame.cursor else None
             if not requests.responses.has_room(size):

@@ -421,7 +421,8 @@ class AdminClient:
         If the node doesn't respond to a repeatable call, choose again among the other nodes.
         """
         request = GetMessageClass(_METHODS[method].input_type)(**fields)
-        unresponsive, reason = list[str](), ""
+        unresponsive = list[str]()
+        reason = ""
         while others := [node for node in nodes if node not in unresponsive]:
             try:
                 with self._connection(others) as (node, channel):
@@ -471,7 +472,8 @@ class AdminClient:
         `chunks` is read in another thread. If reading `chunks` raises an exception, nothing is
         restored and this method reraises the exception.
         """
-        node, upload = self._entry_node(), _Upload(chunks)
+        node = self._entry_node()
+        upload = _Upload(chunks)
         try:
             with self._method(node, "Restore") as restore:
                 yield from restore(upload.requests())

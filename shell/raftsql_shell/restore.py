@@ -106,7 +106,8 @@ def check(
     def target(database: str) -> RestoreTargetResponse:
         return admin.for_database(database).restore_target()
 
-    cluster, refused = admin.restore_target()["cluster"], []
+    cluster = admin.restore_target()["cluster"]
+    refused = []
     for database, backup in backups.items():
         if foreign or database not in existing or backup.belongs_to(database, target(database)):
             continue
@@ -134,7 +135,8 @@ def ask(replaced: str, *, interactive: bool) -> None:
 
 def upload(admin: AdminClient, path: Path) -> RestoreProgress:
     """Replace the database with a file, showing progress, and return the leader's last report."""
-    last, sent = None, 0
+    last = None
+    sent = 0
     with open_decompressed(path) as (file, size), Progress() as progress:
 
         def parts() -> Iterator[bytes]:

@@ -388,7 +388,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         `transaction_mode` is read on every call, because third-party packages may change the mode
         for a single block.
         """
-        mode, level = self.transaction_mode, self.transaction_level
+        mode = self.transaction_mode
+        level = self.transaction_level
         if mode in ("IMMEDIATE", "EXCLUSIVE"):
             level = "SERIALIZABLE IMMEDIATE"
         with debug_transaction(self, f"BEGIN {mode or ''}".strip()), self.wrap_database_errors:

@@ -422,7 +422,8 @@ def open_session(state: ClusterState, session: WriteSession, deadline: float) ->
         if type(result) is not WriteSessionOpened:
             assert type(result) is Failed, "OpenWriteSession returns WriteSessionOpened or Failed"
             raise from_failed(result)
-        session.number, session.last_response_at = result.session, state.clock()
+        session.number = result.session
+        session.last_response_at = state.clock()
 
 
 def validate(

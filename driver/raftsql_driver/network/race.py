@@ -98,11 +98,13 @@ class Race(Generic[A]):
         self._untried = deque(Target(node) for node in nodes)
         self._tried: deque[Target] = deque()
         """The targets in the order in which they are dialed again."""
-        self._began, self.deadline = now, now + seconds
+        self._began = now
+        self.deadline = now + seconds
         self._dialing_since: float | None = None
         self._next_at = now
         self._patience = patience
-        self._balancer, self._redials = balancer, MAX_REDIALS
+        self._balancer = balancer
+        self._redials = MAX_REDIALS
         self._failures: dict[str, tuple[Stage, str]] = {}
 
     def advance(self, now: float, start: Callable[[Target], A]) -> float:
@@ -161,7 +163,8 @@ class Race(Generic[A]):
 
     def answered(self, attempt: A, now: float) -> None:
         """Make an attempt the winner, and close the others. A failed login resumes the race."""
-        self.winner, self.answer_seconds = attempt, self._elapsed(now)
+        self.winner = attempt
+        self.answer_seconds = self._elapsed(now)
         interrupted = [self._close(other) for other in list(self.attempts) if other is not attempt]
         self._untried.extend(dict.fromkeys(interrupted))
 
@@ -178,7 +181,8 @@ class Race(Generic[A]):
 
     def failed(self, attempt: A, error: Exception) -> None:
         """Close an attempt that has failed. The error's message must name the node."""
-        stage, target = attempt.stage, self._close(attempt)
+        stage = attempt.stage
+        target = self._close(attempt)
         self.winner = None
         _note(self._failures, target.node, stage, str(error))
         if isinstance(error, Dropped) and target.node == self._balancer and self._redials:
@@ -189,7 +193,8 @@ class Race(Generic[A]):
 
     def error(self, now: float) -> Unavailable:
         """Return the error for a race that ends now. It names the stage that each node reached."""
-        seconds, failures = round(now - self._began, 2), self._failures.copy()
+        seconds = round(now - self._began, 2)
+        failures = self._failures.copy()
         for attempt, (node, _) in self.attempts.items():
             problem = f"{node}: {attempt.stage} timed out after {seconds:g} s"
             _note(failures, node, attempt.stage, problem)

@@ -490,7 +490,8 @@ class Cluster(BaseCluster):
 
         A thread of the parent process may have held the lock during the fork.
         """
-        self.is_inherited, self._lock = True, threading.RLock()
+        self.is_inherited = True
+        self._lock = threading.RLock()
         while self.streams:
             self.streams.popitem()[1].close_in_child()
 
@@ -638,7 +639,8 @@ class Cluster(BaseCluster):
 
         The streams are polled during the pause, which ends early if a node reports a new leader.
         """
-        until, before = monotonic() + step.seconds, self._leader_reports
+        until = monotonic() + step.seconds
+        before = self._leader_reports
         while self._leader_reports == before and (remaining := until - monotonic()) > 0:
             streams = [stream for stream in list(self.streams.values()) if not stream.has_reader]
             poller = platform.poll()
@@ -708,7 +710,8 @@ def reattached(inherited: Cluster) -> Cluster:
     if cluster.cluster_id not in ("", inherited.cluster_id):
         cluster = Cluster(inherited.address)
     cluster.use()
-    cluster.welcome, cluster.cluster_id = inherited.welcome, inherited.cluster_id
+    cluster.welcome = inherited.welcome
+    cluster.cluster_id = inherited.cluster_id
     return cluster
 
 
@@ -730,7 +733,8 @@ def _end_sessions() -> None:
     The cluster would otherwise keep the results until the sessions expire, minutes later.
     """
     for cluster in _clusters.values():
-        session, routes = cluster.state.session, cluster.state.routes
+        session = cluster.state.session
+        routes = cluster.state.routes
         stream = cluster.streams.get(routes.leader)
         if session.number and stream is not None:
             cluster.state.renew(session)  # Later atexit handlers may still write.

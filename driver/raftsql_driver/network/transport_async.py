@@ -271,7 +271,8 @@ class Attempt:
         self.connection.close()
 
     async def _greet(self, race: Race[Attempt], address: Any) -> None:
-        handshake, loop = self.handshake, asyncio.get_running_loop()
+        handshake = self.handshake
+        loop = asyncio.get_running_loop()
         with handshake.translating_errors():
             if address is None:
                 found = dial.numeric_addresses(handshake.host, handshake.port)
@@ -312,7 +313,8 @@ async def open_stream(race: Race[Attempt], credentials: Credentials) -> AsyncStr
             try:
                 attempt.task.result()
                 race.answered(attempt, monotonic())
-                handshake, began = attempt.handshake, monotonic()
+                handshake = attempt.handshake
+                began = monotonic()
                 proof = b"" if handshake.frames else await asyncio.to_thread(handshake.proof)
                 race.exclude(monotonic() - began)
                 async with asyncio.timeout(race.deadline - monotonic()):

@@ -137,7 +137,8 @@ class SqlSession:
         timeout: float | None = None,
     ) -> Rows:
         """Return all rows of a query whose result is known to be small."""
-        statement, rows = await self.prepare(sql, parameters), Rows()
+        statement = await self.prepare(sql, parameters)
+        rows = Rows()
         async with await self.stream(statement, consistency, timeout) as result:
             while chunk := await result.fetch(list):
                 rows += chunk
