@@ -240,6 +240,7 @@ TIMEOUT_PRAGMAS: Final = {
 timeout that is in effect."""
 
 UNSET_TIMEOUTS: Final = Timeouts()
+"""Selects the server's defaults. A frame omits only this object, and not an equal one."""
 
 
 class StatementOptions(_Extensible, frozen=True, kw_only=True, gc=False):

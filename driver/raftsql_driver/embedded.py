@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftsql_common.frames import Column, Parameters, Statement, Work, encode
+from raftsql_common.frames import UNSET_TIMEOUTS, Column, Parameters, Statement, Work, encode
 from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
 from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.errors import Error
@@ -65,7 +65,8 @@ def restore_counters(connection: AsyncConnection, values: tuple[int, ...]) -> No
 
 def has_custom_settings(connection: AsyncConnection) -> bool:
     """Return whether a PRAGMA has changed a setting or a timeout that is sent with statements."""
-    return connection._state.settings != DEFAULT_SETTINGS or connection._state.timeouts is not None
+    state = connection._state
+    return state.settings != DEFAULT_SETTINGS or state.timeouts != UNSET_TIMEOUTS
 
 
 def forget_conflict(connection: AsyncConnection) -> None:

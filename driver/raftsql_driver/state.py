@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from msgspec import Struct
 
-from raftsql_common.frames import UNSET_TIMEOUTS, Interrupt, Run, Settings, StatementOptions, Work
+from raftsql_common.frames import Interrupt, Run, Settings, StatementOptions, Work
 from raftsql_driver import conninfo, timeouts
 from raftsql_driver.callbacks import ClientFeatures, Need
 from raftsql_driver.conninfo import ConnInfo
@@ -77,7 +77,7 @@ class ConnectionState:
         self.busy_timeout: float | None = None
         """SQLite's busy timeout of a redirected connection, which may be less than `timeout`."""
         self.timeouts = timeouts.from_options(address)
-        """The overrides of the server's timeouts, or None if there are none."""
+        """The overrides of the server's timeouts. 0 selects the server's default."""
         self.consistency = address.consistency
         self.max_staleness = address.max_staleness
         self.settings = DEFAULT_SETTINGS
@@ -134,8 +134,6 @@ class ConnectionState:
     @property
     def call_timeout(self) -> float:
         """The default timeout of a call in seconds: `timeout` plus any statement timeout."""
-        if self.timeouts is None:
-            return self.timeout
         return self.timeout + self.timeouts.statement_ms / 1000
 
     def set_busy_timeout(self, seconds: float) -> None:
@@ -175,7 +173,7 @@ class ConnectionState:
                 settings=self.settings,
                 consistency=conninfo.LEVELS[overrides.consistency or self.consistency],
                 max_staleness_ms=self.max_staleness_ms() if self.max_staleness else 0,
-                timeouts=self.timeouts or UNSET_TIMEOUTS,
+                timeouts=self.timeouts,
             ),
             token=self.seen_index,
             last_insert_rowid=self.last_rowid,

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
-from raftsql_common.frames import TIMEOUT_PRAGMAS, Timeouts
+from raftsql_common.frames import TIMEOUT_PRAGMAS, UNSET_TIMEOUTS, Timeouts
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import ProgrammingError
 
@@ -25,39 +25,40 @@ BEGIN EXCLUSIVE."""
 _MAX_DIGITS: Final = 12
 
 
-def from_options(options: ConnInfo) -> Timeouts | None:
-    """Return the timeouts in a connection's options, or None if it uses the server's defaults."""
+def from_options(options: ConnInfo) -> Timeouts:
+    """Return the timeouts in a connection's options."""
     seconds = (
         options.statement_timeout,
         options.transaction_timeout,
         options.idle_transaction_timeout,
     )
-    return Timeouts(*(math.ceil(value * 1000) for value in seconds)) if any(seconds) else None
+    if not any(seconds):
+        return UNSET_TIMEOUTS
+    return Timeouts(*(math.ceil(value * 1000) for value in seconds))
 
 
-def after_pragma(current: Timeouts | None, name: str, value: str) -> Timeouts | None:
+def after_pragma(current: Timeouts, name: str, value: str) -> Timeouts:
     """Return the timeouts after `PRAGMA name = value`. Raise ProgrammingError for a bad value."""
     if not value.isdecimal() or len(value) > _MAX_DIGITS:
         raise ProgrammingError(
             f"invalid value for PRAGMA {name}: {value!r}; use a whole number of milliseconds, or 0"
             " for the server's default"
         )
-    changed = structs.replace(current or Timeouts(), **{TIMEOUT_PRAGMAS[name]: int(value)})
-    return None if changed == Timeouts() else changed
+    changed = structs.replace(current, **{TIMEOUT_PRAGMAS[name]: int(value)})
+    return UNSET_TIMEOUTS if changed == UNSET_TIMEOUTS else changed
 
 
-def for_redirect(current: Timeouts | None) -> Timeouts:
+def for_redirect(current: Timeouts) -> Timeouts:
     """Return the timeouts for a program that was written for SQLite, which has none.
 
     A node still releases everything when the program's connection closes or stops responding to
     TCP keepalives, and the ordinary timeouts apply as soon as another writer waits.
     """
-    return structs.replace(current or Timeouts(), uncontended_ms=REDIRECT_MS)
+    return structs.replace(current, uncontended_ms=REDIRECT_MS)
 
 
-def for_exclusive(current: Timeouts | None) -> Timeouts:
+def for_exclusive(current: Timeouts) -> Timeouts:
     """Return the timeouts for a redirected BEGIN EXCLUSIVE. Values that were chosen are kept."""
-    current = current or Timeouts()
     return structs.replace(
         current,
         transaction_ms=current.transaction_ms or REDIRECT_MS,
@@ -65,8 +66,7 @@ def for_exclusive(current: Timeouts | None) -> Timeouts:
     )
 
 
-def for_migration(current: Timeouts | None) -> Timeouts:
+def for_migration(current: Timeouts) -> Timeouts:
     """Return the timeouts for a migration. Values that are already higher are kept."""
-    current = current or Timeouts()
     raised = {name: max(getattr(current, name), MIGRATION_MS) for name in TIMEOUT_PRAGMAS.values()}
     return structs.replace(current, **raised)

@@ -88,7 +88,6 @@ class LocalReads:
         is_stale = level == "stale"
         min_index = 0 if is_stale else state.seen_index
         max_staleness = state.max_staleness_ms() / 1000 if is_stale and state.max_staleness else 0
-        statement_timeout_ms = 0 if state.timeouts is None else state.timeouts.statement_ms
         self._latest = query = LocalQuery(
             replica=self._replica,
             cluster=self._cluster_id,
@@ -98,7 +97,7 @@ class LocalReads:
             min_index=min_index,
             max_staleness=max_staleness,
             deadline=state.deadline(overrides.timeout),
-            statement_timeout_ms=statement_timeout_ms,
+            statement_timeout_ms=state.timeouts.statement_ms,
         )
         return query
 
