@@ -125,7 +125,7 @@ class Copy:
             if (
                 key in features.added
                 or key in features.overrides
-                or key.name not in _own_functions()
+                or key.name not in _sqlite_functions()
             ):
                 functions.register(database, key, callback)
         return database
@@ -322,7 +322,7 @@ def _rowid_name(database: apsw.Connection, table: str, columns: list[str]) -> li
 
 
 @cache
-def _own_functions() -> frozenset[str]:
+def _sqlite_functions() -> frozenset[str]:
     """Return the uppercase names of SQLite's own functions."""
     with closing(apsw.Connection(":memory:")) as empty:
         return frozenset(ascii_upper(row[0]) for row in empty.execute("PRAGMA function_list"))
