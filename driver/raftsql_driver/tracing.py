@@ -158,9 +158,13 @@ class _Call:
         attributes, self._size = _attributes(frame, self._mode)
         context, links = self._parent()
         self._span = _tracer.start_span(
-            attributes["db.query.summary"], context, SpanKind.CLIENT, attributes, links,
+            attributes["db.query.summary"],
+            context,
+            SpanKind.CLIENT,
+            attributes,
+            links,
             self._began_ns,
-        )  # fmt: skip
+        )
         self._header = format_header(self._span.get_span_context())
 
     def _parent(self) -> tuple[Context | None, list[Link]]:
@@ -175,9 +179,11 @@ class _Call:
         current = trace.get_current_span()
         if transaction.span is None:
             span = _tracer.start_span(
-                "transaction", kind=SpanKind.INTERNAL, start_time=self._began_ns,
+                "transaction",
+                kind=SpanKind.INTERNAL,
+                start_time=self._began_ns,
                 attributes={"db.system.name": "raftsql"},
-            )  # fmt: skip
+            )
             transaction.span = span, current
         span, began_in = transaction.span
         if began_in is current:
@@ -193,9 +199,11 @@ class _Call:
     def end(self, error: BaseException | None) -> None:
         if self._span is None and self._opens_session:
             self._span = _tracer.start_span(
-                "raftsql", kind=SpanKind.CLIENT, start_time=self._began_ns,
+                "raftsql",
+                kind=SpanKind.CLIENT,
+                start_time=self._began_ns,
                 attributes={"db.system.name": "raftsql"},
-            )  # fmt: skip
+            )
         if self._span is not None:
             self._annotate(self._span, error)
             self._span.end()
@@ -250,7 +258,8 @@ def _attributes(frame: Any, mode: str) -> tuple[dict[str, str], int]:
         size = len(texts)
     elif frame.work == Work.MANY:
         many = _decode_many(frame.body)
-        texts, size = [many.sql], len(many.rows)
+        texts = [many.sql]
+        size = len(many.rows)
     else:
         texts = [_decode_statement(frame.body).sql]
     texts = texts[:_MAX_SHOWN_STATEMENTS]

@@ -91,7 +91,8 @@ def test_local_read_advances_bookmark(local, remote):
 
 @pytest.mark.parametrize("seconds", [0.001, 0.0005])
 def test_stale_read_honors_max_staleness(local, remote, seconds):
-    local.consistency, local.max_staleness = "stale", seconds
+    local.consistency = "stale"
+    local.max_staleness = seconds
     for number in range(2, 22):
         remote.execute("INSERT INTO t VALUES (?)", (number,))
         time.sleep(local.max_staleness)

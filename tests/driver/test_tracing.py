@@ -179,14 +179,16 @@ def test_opentelemetry_is_imported_only_for_tracing() -> None:
 
 MASKED = [
     ("SELECT * FROM t WHERE a = 'it''s' AND b > 1.5e-3", "SELECT * FROM t WHERE a = ? AND b > ?"),
-    ("INSERT INTO t VALUES (?, :name, ?2, -7, x'ff', 0x1F)",
-     "INSERT INTO t VALUES (?, :name, ?2, -?, ?, ?)"),
+    (
+        "INSERT INTO t VALUES (?, :name, ?2, -7, x'ff', 0x1F)",
+        "INSERT INTO t VALUES (?, :name, ?2, -?, ?, ?)",
+    ),
     ('SELECT "a 1", [b 2], `c 3` FROM t1', 'SELECT "a 1", [b 2], `c 3` FROM t1'),
     ("SELECT 1 -- password 'x'\n, 2 /* 3 */", "SELECT ?  \n, ?"),
     ("SELECT 'never closed", "SELECT ?"),
     ("SELECT .5, 1_000, 'a'||'b'", "SELECT ?, ?, ?||?"),
     ("UPDATE größe SET x1 = 12 WHERE é2 = 3", "UPDATE größe SET x1 = ? WHERE é2 = ?"),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("sql", "masked"), MASKED)

@@ -58,7 +58,8 @@ class ClientQueries:
 
     def ask_schema_version(self, deadline: float, overrides: Overrides) -> Steps[Wait | None]:
         """Send the query of `check_schema` without waiting. Return None if no stream is open."""
-        cluster, run = self._state.cluster, self._state.make_run(_SCHEMA_VERSION, overrides)
+        cluster = self._state.cluster
+        run = self._state.make_run(_SCHEMA_VERSION, overrides)
         node = retries.next_attempt(cluster.state, run, deadline).node
         if (stream := cluster.streams.get(node)) is None:
             return None
@@ -104,7 +105,8 @@ class ClientQueries:
 
     def _read_aside(self, body: bytes, deadline: float, overrides: Overrides) -> Steps[list[Any]]:
         """Return a query's rows, without beginning a transaction or fixing its snapshot."""
-        current, run = self._transactions.current, self._state.make_run(body, overrides)
+        current = self._transactions.current
+        run = self._state.make_run(body, overrides)
         if current is not None and current.open:
             result = yield from current.execute(run, deadline, reads=True)
         else:
@@ -128,7 +130,8 @@ class ClientQueries:
         require_apsw(f"a query that needs {need}")
         from raftsql_driver.local.copy import FAILURES, Copy, Query
 
-        state, clock = self._state, self._state.cluster.state.clock
+        state = self._state
+        clock = state.cluster.state.clock
         interrupts = state.interrupts
 
         def must_stop() -> bool:
@@ -172,7 +175,9 @@ class ClientQueries:
         self, result: StatementResult, consume: Callable[[list[Any]], None], deadline: float
     ) -> Steps[None]:
         """Pass each page of a query's rows to `consume`."""
-        state, current, page = self._state, self._transactions.current, result.page
+        state = self._state
+        current = self._transactions.current
+        page = result.page
         state.record(_QUERY, result)
         if page is None:
             assert result.done is not None, "a result has a page or a summary"

@@ -41,7 +41,8 @@ def pack_long_lists(query: str, params: Sequence[Any]) -> tuple[str, Sequence[An
         if (array := _as_json(params[first:end])) is not None:
             parts += before, _JSON_LIST
             packed += *params[used:first], array
-            position, used = match.end(), end
+            position = match.end()
+            used = end
     return "".join(parts) + query[position:], [*packed, *params[used:]]
 
 

@@ -185,7 +185,8 @@ class Replica:
         """Return the node's status, or None if the status file is invalid."""
         assert self._mapping is not None, "`check` maps the file"
         for _ in range(3):  # The node may be writing the file.
-            content, decoded = self._mapping[:], self._decoded
+            content = self._mapping[:]
+            decoded = self._decoded
             if content != decoded[0]:
                 decoded = self._decoded = content, decode_status(content)
             if decoded[1] is not None:
@@ -326,7 +327,8 @@ class Replica:
 
     def after_fork(self, *, in_child: bool) -> None:
         if in_child:
-            self._inherited, self._idle = list(self._readers), []
+            self._inherited = list(self._readers)
+            self._idle = []
             self._lock = threading.RLock()
         else:
             self._lock.release()
@@ -402,7 +404,8 @@ class Reader:
                 return _BEHIND
             if not self._columns:
                 self._expire_stale_statements()
-            self._query, self._stop_at = query, began + (INLINE_SECONDS if inline else timeout)
+            self._query = query
+            self._stop_at = began + (INLINE_SECONDS if inline else timeout)
             result = self._fetch(query)
         except apsw.InterruptError:
             return self._interrupted(query, timeout, inline)

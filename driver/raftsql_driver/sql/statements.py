@@ -82,7 +82,8 @@ def numbered_parameters(sql: str) -> list[str]:
 
     An unnamed parameter is listed as "".
     """
-    names, known = list[str](), {""}
+    names = list[str]()
+    known = {""}
     for match in _PARAMETER.finditer(sql):
         name = match[1] or ""
         if len(name) > 1 and name[0] == "?":

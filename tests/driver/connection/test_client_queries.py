@@ -391,7 +391,8 @@ def test_failing_function_behaves_as_in_sqlite3(
                 connection.commit()
             with pytest.raises(sqlite3.DatabaseError) as caught:
                 connection.execute("SELECT bad() FROM t")
-            error, is_open = caught.value, connection.in_transaction
+            error = caught.value
+            is_open = connection.in_transaction
             connection.commit()
             rows = connection.execute("SELECT a FROM t").fetchall()
             outcomes.append(
