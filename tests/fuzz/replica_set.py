@@ -37,6 +37,7 @@ from raftsql.sql.commands import (
     Failed,
     Settings,
     Statement,
+    StatementOptions,
     Work,
     decode_result,
     encode,
@@ -68,8 +69,8 @@ class Node:
 
     def query(self, statement: Statement, settings: Settings) -> Done | Failed:
         """Run a query outside a transaction, and return all of its rows."""
-        read = Read(statement.sql, statement.parameters, Outcome())
-        read.case_sensitive_like = Settings.CASE_SENSITIVE_LIKE in settings
+        options = StatementOptions(settings=settings.value)
+        read = Read(statement.sql, statement.parameters, Outcome(), options=options)
         page, rows = self._readers.run(read), []
         while isinstance(page, Page):
             rows += [list(row) for row in decode_rows(page.rows)]
