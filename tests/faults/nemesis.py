@@ -538,9 +538,17 @@ def _heal_local(context: FaultContext) -> None:
 
 
 def _compact(context: FaultContext, number: int, database: str) -> None:
-    with suppress(CommandError):
-        address = context.nodes.url_of(number, database)
-        call_admin(address, "Compact", admin_pb2.CompactRequest(), ADMIN_S)
+    """Compact a node's log. The node rejects the call while a restore replaces its database."""
+    address = context.nodes.url_of(number, database)
+
+    def compacts() -> bool:
+        try:
+            call_admin(address, "Compact", admin_pb2.CompactRequest(), ADMIN_S)
+        except CommandError:
+            return False
+        return True
+
+    wait_until(compacts, f"node {number} to compact the log of {database}")
 
 
 def _heal_local_after_compaction(context: FaultContext) -> None:
