@@ -29,9 +29,7 @@ class MemberStatus(TypedDict):
     priority: int
     leader: bool
     match_index: int | None
-    replication_state: (
-        Literal["unspecified", "probing", "replicating", "snapshot", "unknown"] | None
-    )
+    replication_state: Literal['unspecified', 'probing', 'replicating', 'snapshot', 'unknown'] | None
     last_contact_ms: int | None
     version: str | None
     fingerprint: str | None
@@ -88,7 +86,7 @@ class StatusResponse(TypedDict):
     version: str
     fingerprint: str
     pid: int
-    role: Literal["unspecified", "leader", "follower", "candidate", "learner", "removed", "unknown"]
+    role: Literal['unspecified', 'leader', 'follower', 'candidate', 'learner', 'removed', 'unknown']
     term: int
     leader: int | None
     leader_address: str | None
@@ -147,9 +145,7 @@ class CompactResponse(TypedDict):
 class MemberDatabase(TypedDict):
     node_id: int
     address: str
-    state: Literal[
-        "unspecified", "healthy", "reopening", "stuck", "damaged", "unreachable", "unknown"
-    ]
+    state: Literal['unspecified', 'healthy', 'reopening', 'stuck', 'damaged', 'unreachable', 'unknown']
     fingerprint: str | None
     applied_index: int | None
     kept_index: int | None
@@ -198,8 +194,8 @@ class ResetStatementsResponse(TypedDict):
 
 class ClientActivity(TypedDict):
     id: int
-    kind: Literal["unspecified", "statement", "transaction", "unknown"]
-    state: Literal["unspecified", "running", "waiting", "committing", "open", "locking", "unknown"]
+    kind: Literal['unspecified', 'statement', 'transaction', 'unknown']
+    state: Literal['unspecified', 'running', 'waiting', 'committing', 'open', 'locking', 'unknown']
     seconds: float
     node_id: int
     user: str | None
@@ -285,8 +281,8 @@ class ChangeResponse(TypedDict):
 
 class UserPermissions(TypedDict):
     user: str
-    role: Literal["none", "read", "write", "admin", "unknown"]
-    tables: dict[str, Literal["none", "read", "write", "admin", "unknown"]]
+    role: Literal['none', 'read', 'write', 'admin', 'unknown']
+    tables: dict[str, Literal['none', 'read', 'write', 'admin', 'unknown']]
 
 
 class ListResponse(TypedDict):
@@ -296,8 +292,8 @@ class ListResponse(TypedDict):
 class Account(TypedDict):
     name: str
     verifier: bytes
-    role: Literal["none", "read", "write", "admin", "unknown"]
-    tables: dict[str, Literal["none", "read", "write", "admin", "unknown"]]
+    role: Literal['none', 'read', 'write', 'admin', 'unknown']
+    tables: dict[str, Literal['none', 'read', 'write', 'admin', 'unknown']]
 
 
 class ExportUsersResponse(TypedDict):
