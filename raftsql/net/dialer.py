@@ -137,13 +137,25 @@ class Dialer:
         """Open a connection to a node for the driver's protocol, and return the protocol instance.
         Raises OSError."""
         located = await self._locate(address)
+        loop = asyncio.get_running_loop()
+        context = self.tls.client_context()
+        name = self._server_name(address).strip("[]")
+        protocol = protocol_factory()
+        secure = None
         async with asyncio.timeout(CONNECT_SECONDS * 5):
-            _, protocol = await asyncio.get_running_loop().create_connection(
-                protocol_factory,
-                **await self._endpoint(located),
-                ssl=self.tls.client_context(),
-                server_hostname=self._server_name(address).strip("[]"),
-            )
+            # TLS is a separate step. If `create_connection` is canceled, uvloop closes the socket
+            # without telling its TLS layer, which then writes to the socket and logs a traceback.
+            endpoint = await self._endpoint(located)
+            plain, _ = await loop.create_connection(asyncio.Protocol, **endpoint)
+            try:
+                if not plain.is_closing():
+                    secure = await loop.start_tls(plain, protocol, context, server_hostname=name)
+            except BaseException:
+                plain.abort()  # An orderly shutdown would wait for the other node.
+                raise
+        if secure is None:
+            raise ConnectionResetError("the node closed the connection")
+        protocol.connection_made(secure)
         return protocol
 
     async def _endpoint(self, located: str) -> dict[str, Any]:
