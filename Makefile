@@ -122,10 +122,11 @@ test-nightly: ## Run everything that is not in test-full, which takes hours
 	$(MAKE) --keep-going $(NIGHTLY)
 
 # The flood tests run one at a time, because they assert that no election happens. So do the
-# quickstarts, whose compilers use every core.
+# quickstarts, whose compilers use every core, and the benchmarks, which run at a low priority.
+SERIAL := floods or quickstarts or benchmarks
 test-long: $(STAMP) ## Run the tests that are marked nightly (needs an idle machine and the network)
-	$(PYTEST) --tier nightly -k "floods or quickstarts"
-	$(PYTEST) $(PARALLEL) --tier nightly -k "not (floods or quickstarts)"
+	$(PYTEST) --tier nightly -k "$(SERIAL)"
+	$(PYTEST) $(PARALLEL) --tier nightly -k "not ($(SERIAL))"
 
 test-random: $(STAMP) ## Run the property tests with new random examples
 	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile random
