@@ -26,6 +26,7 @@ from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
 from tests.support.incidents import WRONG_CLOCK
 from tests.support.nodes import call_admin
+from tests.support.usage import family
 from tests.support.waiting import wait_until
 
 ADMIN_S: Final = 8.0
@@ -463,6 +464,13 @@ def _child(nodes: FaultyNodes, number: int, database: str) -> dict[str, Any]:
     return next((item for item in status.get("databases", ()) if item["name"] == database), {})
 
 
+def _kill_read_workers(pid: int) -> None:
+    """Kill the process group of a database's fork server, which includes all of its workers."""
+    for descendant in set(family([pid])) - {pid}:
+        with suppress(ProcessLookupError):
+            os.killpg(descendant, signal.SIGKILL)
+
+
 @fault("databases", "one database's process is killed on one node", _nothing, on_request=True)
 def kill_child(context: FaultContext) -> None:
     database, number = (
@@ -493,6 +501,7 @@ def lose_directory(context: FaultContext) -> None:
     nodes.node(number).expect_database_exit(database)
     with suppress(ProcessLookupError):
         os.kill(child["pid"], signal.SIGSTOP)  # A killed process would be restarted too early.
+        _kill_read_workers(child["pid"])  # One that is starting would log the missing directory.
         (nodes.data(number) / DIRECTORY / child["id"]).rename(
             nodes.directory / f"lost{child['pid']}"
         )
