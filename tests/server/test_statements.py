@@ -14,7 +14,7 @@ import raftsql as client
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from tests.support.admin_cluster import AdminCluster
-from tests.support.nodes import raftsql
+from tests.support.nodes import NO_ELECTIONS, raftsql
 from tests.support.secure_cluster import Secured
 from tests.support.waiting import wait_until
 
@@ -180,7 +180,7 @@ def test_blames_holder_of_write_lock_everywhere(nodes: AdminCluster) -> None:
 
 
 def test_requires_admin_and_names_missing_node(tmp_path: Path) -> None:
-    secured = Secured(tmp_path, 3)
+    secured = Secured(tmp_path, 3, *NO_ELECTIONS)
     try:
         secured.start().with_users()
         ann, root = (secured.url(secured.port, user) for user in ("ann", "root"))
