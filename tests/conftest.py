@@ -22,7 +22,7 @@ from tests.support.admin_cluster import AdminCluster
 from tests.support.fork_server import ForkServer
 from tests.support.nodes import Cluster
 
-pytest_plugins = ["tests.support.tiers", "tests.support.write_paths"]
+pytest_plugins = ["tests.support.leftovers", "tests.support.tiers", "tests.support.write_paths"]
 
 MAX_WORKERS = 12
 """Every worker collects all tests, so more workers would add memory use but little speed."""

@@ -60,7 +60,7 @@ class Monitor:
     """Finds the incidents of one node, across its restarts."""
 
     def __init__(self, log: Path) -> None:
-        self._log = log
+        self.log = log
         self._offset = log.stat().st_size if log.exists() else 0
         self._patterns: set[str] = set()
         self._exits: dict[Process, set[int]] = {}
@@ -83,7 +83,7 @@ class Monitor:
     def take_incidents(self) -> list[str]:
         """Return the undeclared incidents since the previous call."""
         incidents = [*self._undeclared_exits(), *self._undeclared_records()]
-        return [f"{self._log.stem}: {incident}" for incident in incidents]
+        return [f"{self.log.stem}: {incident}" for incident in incidents]
 
     def _undeclared_exits(self) -> Iterator[str]:
         for process, declared in list(self._exits.items()):
@@ -101,7 +101,7 @@ class Monitor:
 
     def _new_lines(self) -> list[str]:
         lines = []
-        with suppress(FileNotFoundError), self._log.open("rb") as file:
+        with suppress(FileNotFoundError), self.log.open("rb") as file:
             file.seek(self._offset)
             *lines, _incomplete = file.read().split(b"\n")
         self._offset += sum(len(line) + 1 for line in lines)
