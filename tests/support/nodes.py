@@ -35,15 +35,15 @@ T = TypeVar("T")
 
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
-STABLE_LEADER: Final = ("--heartbeat-interval-ms", "50", "--election-timeout-ms", "2000")
+STABLE_LEADER: Final = ("--election-timeout-ms", "2000")
 """Flags that prevent an election when a node stalls briefly.
 
 An unplanned election would abort restores and transactions. The failover after a crash is usually
 still fast, because the followers notice that the leader's port is closed.
 """
 
-NO_ELECTIONS: Final = (*STABLE_LEADER, "--election-timeout-ms", "60000")
-"""Flags for a cluster that starts from one node, and whose nodes are never stopped or paused.
+NO_ELECTIONS: Final = ("--election-timeout-ms", "60000")
+"""Flags for a cluster that starts from one node, and whose leader is never stopped or paused.
 
 An election that fails at the first attempt would take a minute.
 """

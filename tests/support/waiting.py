@@ -15,6 +15,8 @@ WAIT_TIMEOUT_SECONDS: Final = 60.0
 The timeout exists only to detect hangs, so it is generous enough for a busy machine.
 """
 POLL_SECONDS: Final = 0.05
+MAX_POLL_SECONDS: Final = 0.2
+"""The interval in a long wait. Asking a node for its status costs 15 to 30 ms of CPU time."""
 ASYNC_POLL_SECONDS: Final = 0.001
 """The interval for coroutines is shorter, because most of them only check their own process."""
 
@@ -24,10 +26,11 @@ def wait_until(condition: Callable[[], T], what: str, seconds: float = WAIT_TIME
 
     `what` describes the condition in the timeout error.
     """
-    deadline = time.monotonic() + seconds
+    started = time.monotonic()
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what}"
-        time.sleep(POLL_SECONDS)
+        waited = time.monotonic() - started
+        assert waited < seconds, f"timed out after {seconds} s waiting for {what}"
+        time.sleep(min(max(POLL_SECONDS, waited / 10), MAX_POLL_SECONDS))
     return result
 
 
