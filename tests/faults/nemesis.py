@@ -34,6 +34,11 @@ SETTLE_S: Final = 6.0
 """Maximum time in seconds to wait for an election before a fault is healed anyway."""
 SUCCESSOR_S: Final = 1.5
 """Time in seconds for which a new leader accepts writes before the old leader can discover it."""
+REPLACE_S: Final = 180.0
+"""Time in seconds after which a step of a node's replacement counts as hung.
+
+With five nodes, up to 30 processes share the machine. On two cores, a step can take a minute.
+"""
 LOCAL_NODE: Final = 2
 """The node whose database file clients read directly, in the local-reads workload."""
 LOG_TAIL_ENTRIES: Final = 20
@@ -443,9 +448,11 @@ def replace_node(context: FaultContext) -> None:
     nodes.start(new)
     for name in nodes.databases[1:]:
         wait_until(
-            lambda n=name: new in _child(nodes, new, n).get("voters", ()), f"a new voter in {name}"
+            lambda n=name: new in _child(nodes, new, n).get("voters", ()),
+            f"a new voter in {name}",
+            REPLACE_S,
         )
-    wait_until(lambda: nodes.remove(old), f"the removal of node {old}")
+    wait_until(lambda: nodes.remove(old), f"the removal of node {old}", REPLACE_S)
     nodes.removed.add(old)
     nodes.kill(old)
     context.note += f" replaced by node {new}"
