@@ -123,7 +123,7 @@ class NodeServer:
         )
         self.admin = AdminService(self.status, self.authenticator)
         self.admin.metrics = self.metrics
-        self.clients = ClientService(self.authenticator, settings.mode)
+        self.clients = ClientService(self.authenticator, settings.nondeterminism)
         self.admin.clients = self.clients
         self.frame_server = FrameServer(self.clients)
         self.sql_sessions = SqlSessions(self.clients)
@@ -239,7 +239,9 @@ class NodeServer:
             bytes_per_second=settings.transfer_bytes_per_second,
         )
         self.peers.start(database, self.file_transfer)
-        self.admin.attach(database, self.file_transfer, Mode(settings.mode), self._origin(database))
+        self.admin.attach(
+            database, self.file_transfer, Mode(settings.nondeterminism), self._origin(database)
+        )
         self.audit.node = me.node
         self.authenticator.cluster = me.cluster
         self.authenticator.attach(

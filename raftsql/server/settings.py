@@ -233,7 +233,7 @@ class ServeSettings:
     priority: int = _setting(
         0, INTEGER, "Leadership priority. An up-to-date voter with a higher priority takes over"
     )
-    mode: str = _setting(
+    nondeterminism: str = _setting(
         "pinned",
         choice("pinned", "strict"),
         "Handling of nondeterministic writes: pinned gives every node the same time and random"
@@ -424,7 +424,7 @@ _GROUPS: Final = {
         "lease_ms",
         "max_drift_ms",
     ),
-    "Statements and transactions": ("mode", "*_timeout_ms", "max_read_*"),
+    "Statements and transactions": ("nondeterminism", "*_timeout_ms", "max_read_*"),
     "Storage and replication": ("*",),
 }
 """The headings in --help and in the reference, with patterns for the names of their settings."""
@@ -625,6 +625,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="Print the effective settings and the source of each, and exit",
     )
+    parser.add_argument("--mode", help=argparse.SUPPRESS)  # `resolve` rejects it with a hint.
     for title, settings in grouped_settings().items():
         add = parser.add_argument_group(title).add_argument
         for setting in settings:
@@ -643,6 +644,8 @@ def _shown_default(setting: Setting) -> str:
 
 def resolve(flags: argparse.Namespace, environment: Mapping[str, str]) -> Configuration:
     """Resolve the settings from flags, environment, file and defaults. Raises SettingsError."""
+    if flags.mode or environment.get("RAFTSQL_MODE"):  # Ignoring it would turn strict mode off.
+        raise SettingsError("unknown setting 'mode'; did you mean 'nondeterminism'?")
     file_name = flags.config or environment.get("RAFTSQL_CONFIG")
     from_file = _read_file(Path(file_name)) if file_name else {}
     values: dict[str, Any] = {}
@@ -696,6 +699,8 @@ def _read_file(path: Path) -> dict[str, Any]:
 
 
 def _nearest(name: str, known: Iterable[str]) -> str:
+    if name == "mode":
+        return "nondeterminism"
     return next(iter(difflib.get_close_matches(name, known, 1, 0.8)), "")
 
 

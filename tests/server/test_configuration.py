@@ -37,7 +37,15 @@ def test_records_source_of_each_setting(tmp_path: Path) -> None:
     assert sources["node_id"] == "--node-id"
     assert sources["election_timeout_ms"] == "RAFTSQL_ELECTION_TIMEOUT_MS"
     assert sources["advertise"] == "same as listen"
-    assert sources["mode"] == "default"
+    assert sources["nondeterminism"] == "default"
+
+
+def test_mode_is_rejected_with_name_of_setting(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text('mode = "strict"\n')
+    assert "nondeterminism" in settings_error("--config", str(file))
+    assert "nondeterminism" in settings_error("--mode", "strict")
+    assert "nondeterminism" in settings_error(RAFTSQL_MODE="strict")
 
 
 def test_printed_configuration_round_trips(tmp_path: Path) -> None:
@@ -103,7 +111,7 @@ def test_print_config_prints_settings_and_exits(capsys: pytest.CaptureFixture[st
         ("archive_retention_days = 0", "minimum is 1"),
         ("max_drift_ms = -1", "minimum is 0"),
         ("priority = 3000000000", "maximum is 2147483647"),
-        ("mode = 'loose'", "pinned or strict"),
+        ("nondeterminism = 'loose'", "pinned or strict"),
         ("insecure = 'perhaps'", "true or false"),
         ("archive_to = 3", "quoted string"),
         ("data_dir = 3", "quoted string"),

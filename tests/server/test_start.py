@@ -79,7 +79,7 @@ def test_recovers_from_sigkill_during_first_start(
         (["--port", "1"], "unrecognized arguments: --port"),
         (["--election-timeout-ms", "-5"], "the minimum is 1"),
         (["--lease-ms", "100"], "heartbeat_interval_ms"),
-        (["--mode", "loose"], "pinned or strict"),
+        (["--nondeterminism", "loose"], "pinned or strict"),
         (["--listen", "0.0.0.0:4999"], "--insecure"),
         (["--bootstrap-expect", "3"], "--join"),
         (["--config", "/nowhere/at/all.toml"], "cannot read"),

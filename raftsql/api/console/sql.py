@@ -272,7 +272,7 @@ async def check(request: ConsoleRequest) -> Response:
     For each statement, return the validation status and the ranges of SQL text that caused the
     status.
     """
-    sql, mode = request.body.sql, Mode(request.console.host.settings.mode)
+    sql, mode = request.body.sql, Mode(request.console.host.settings.nondeterminism)
     if len(sql) > MAX_VALIDATED_LENGTH:
         raise HttpError(
             413,
@@ -357,7 +357,7 @@ async def explain(request: ConsoleRequest) -> Response:
         if error.position >= 0:
             error.position -= len(prefix)
         http_error = locate_error(statement, error)
-        mode = Mode(console.host.settings.mode)
+        mode = Mode(console.host.settings.nondeterminism)
         info = await _parse(request, statement.text, lambda text: statement_info(text, mode))
         if http_error.status == 400 and isinstance(info.validation, Rejected):
             # Rebuild the message, because the node's line and column include the prefix.
