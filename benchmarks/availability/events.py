@@ -212,7 +212,7 @@ def _add_node_by_snapshot(site: Site) -> None:
     cluster = site.cluster
     with site.preparing(), cluster.configured(log_tail_entries=1):
         for port in cluster.ports:  # The new node would otherwise replay the log.
-            output_of(*raftsql.PROGRAM, "snapshot", "--url", raftsql.url_of(port))
+            output_of(*raftsql.PROGRAM, "compact", "--url", raftsql.url_of(port))
     _add_node(site)
     log = cluster.directory / f"node{len(cluster.ports) - 1}.log"
     if "installed a snapshot" not in log.read_text():

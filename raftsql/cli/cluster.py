@@ -1,7 +1,7 @@
 """The commands that inspect and administer a running cluster.
 
 These are `status`, `statements`, `members`, `promote`, `demote`, `remove`, `transfer`, `unlock`,
-`clock`, `snapshot`, `watch` and `user`. New passwords are read from the terminal or from standard
+`clock`, `compact`, `watch` and `user`. New passwords are read from the terminal or from standard
 input, because other processes on the machine can see the command line.
 """
 
@@ -33,7 +33,7 @@ from raftsql_shell.members import (
     tolerance_warning,
 )
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import only_main
+from raftsql_shell.reports import describe_compaction, only_main
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
 STATUS_SECONDS: Final = 4.0
@@ -238,12 +238,12 @@ def _clock(admin: AdminClient, options: argparse.Namespace) -> Output:
     return _on_each_database(admin, admin.other_databases(), run)
 
 
-def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Output:
+def _compact(admin: AdminClient, options: argparse.Namespace) -> Output:
     node = admin.first_node()
 
     def run(database: AdminClient) -> Output:
-        index = database.snapshot(node.state["address"])["compacted_index"]
-        return {"compacted_index": index}, f"the log is compacted up to entry {index}"
+        index = database.compact(node.state["address"])["compacted_index"]
+        return {"compacted_index": index}, describe_compaction(index)
 
     return _on_each_database(admin, [each["name"] for each in node.state["databases"]], run)
 
@@ -321,7 +321,7 @@ COMMANDS: Final[dict[str, tuple[Flags, Command]]] = {
         switch("--set", "Reset the log's clock to the majority of the nodes' clocks"),
         _clock,
     ),
-    "snapshot": ({}, _snapshot),
+    "compact": ({}, _compact),
 }
 
 _USER_USAGE: Final = """\

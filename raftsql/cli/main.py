@@ -34,7 +34,7 @@ COMMANDS = {
     "transfer": "Transfer leadership to another node",
     "unlock": "Release the write lock, or cancel a statement or transaction",
     "clock": "Compare the log's clock with the nodes' clocks, or reset it",
-    "snapshot": "Checkpoint a node's database and compact its Raft log",
+    "compact": "Checkpoint a node's database and compact its Raft log",
     "backup": "Back up one database or all of them while the cluster is running",
     "restore": "Restore one database or all of them from a backup or to a point in time",
     "history": "List recent writes in the archive, to find a point in time",
@@ -71,6 +71,7 @@ _HINTS: Final = {
     "dump": "use `raftsql backup --sql FILE`",
     "init": "`raftsql up` starts a local cluster, and `raftsql serve` starts one node",
     "shell": "run `raftsql` without a command to open the SQL shell",
+    "snapshot": "`raftsql backup FILE` saves a snapshot, and `raftsql compact` compacts the log",
 }
 """Hints for commands that other databases have."""
 

@@ -56,8 +56,8 @@ POLL_SECONDS: Final = 0.1
 TRANSFER_SECONDS: Final = 80.0
 """The leader waits for up to a minute until a successor can serve."""
 VERIFY_SECONDS: Final = 600.0
-SNAPSHOT_SECONDS: Final = 600.0
-"""Timeout for a snapshot, which may have to write a gigabyte of changes to disk."""
+COMPACT_SECONDS: Final = 600.0
+"""Timeout for a compaction, which may have to write a gigabyte of changes to disk."""
 MEMBER_SECONDS: Final = 30.0
 REPAIR_SECONDS: Final = 30.0
 """Timeout for logging an operator's choice, which may include an election."""
@@ -340,9 +340,9 @@ class AdminClient:
     def restore_target(self) -> responses.RestoreTargetResponse:
         return cast(responses.RestoreTargetResponse, self.call("RestoreTarget"))
 
-    def snapshot(self, member: str = "") -> responses.CompactResponse:
-        """Take a snapshot on a member, or on the first node that responds."""
-        response = self.call("Compact", seconds=SNAPSHOT_SECONDS, member=member)
+    def compact(self, member: str = "") -> responses.CompactResponse:
+        """Compact the log of a member, or of the first node that responds."""
+        response = self.call("Compact", seconds=COMPACT_SECONDS, member=member)
         return cast(responses.CompactResponse, response)
 
     def databases(self) -> list[responses.DatabaseSummary]:

@@ -27,6 +27,13 @@ def describe_holder(holder: WriteLockHolder) -> str:
     return text + (f"; last statement: {holder['statement']}" if holder.get("statement") else "")
 
 
+def describe_compaction(index: int) -> str:
+    """Describe a log whose entries up to `index` have been discarded."""
+    if not index:
+        return "nothing was compacted, because the log has only recent entries"
+    return f"the log is compacted up to entry {index}"
+
+
 def only_main(others: list[str], hint: str) -> list[str]:
     """Return a line that names the databases that a command has left out, if there are any."""
     if not others:

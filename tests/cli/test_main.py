@@ -51,7 +51,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
 
 CLIENT_COMMANDS = [
     "", "status", "members", "promote 2", "demote 2", "remove 2", "transfer", "unlock", "clock",
-    "snapshot", "backup b.db", "restore b.db", "history", "branch d --at now", "verify", "watch",
+    "compact", "backup b.db", "restore b.db", "history", "branch d --at now", "verify", "watch",
     "user list", "statements",
 ]  # fmt: skip
 """A command line for the shell and for each command that connects to a cluster."""
@@ -130,7 +130,14 @@ def test_mistyped_action_gets_one_line(command: str, capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.parametrize(
-    ("word", "hint"), [("dump", "backup --sql"), ("init", "raftsql up"), ("add-node", "--help")]
+    ("word", "hint"),
+    [
+        ("dump", "backup --sql"),
+        ("init", "raftsql up"),
+        ("add-node", "--help"),
+        ("snapshot", "raftsql backup"),
+        ("snapshot", "raftsql compact"),
+    ],
 )
 def test_word_that_is_neither_command_nor_host_gets_hint(
     word: str, hint: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -77,7 +77,7 @@ def test_node_cannot_leave_while_database_lacks_its_replacement(cluster: Cluster
         members = json.loads(run(one.url, "members", "--json"))
         assert [member["missing_databases"] for member in members] == [[], [], ["orders"]]
         assert problem in run(one.url, "verify", "--timeout", "2", code=3)
-        assert "failed in orders" in run(three.url, "snapshot", code=1)
+        assert "failed in orders" in run(three.url, "compact", code=1)
         assert problem in run(one.url, "remove", "2", "--yes", code=1)
         assert problem in run(one.url, "demote", "2", code=1)
         healthy(one, "orders", voters=[1, 2])
@@ -106,14 +106,14 @@ def test_commands_cover_every_database_or_name_the_others(cluster: Cluster, tmp_
     backup = str(tmp_path / "main.db")
     create_with_row(url, "orders")
     run(url, "backup", backup)
-    for command in ("verify", "snapshot", "clock", "repair"):
+    for command in ("verify", "compact", "clock", "repair"):
         assert "database orders" in run(url, command)
         assert list(json.loads(run(url, command, "--json"))["databases"]) == ["orders"]
         assert "databases" not in json.loads(run(url + "orders", command, "--json"))
     for words in (["verify", "--file", backup], ["unlock"], ["transfer", "1"]):
         assert "not orders" in run(url, *words)
         assert json.loads(run(url, *words, "--json"))["left_out"] == ["orders"]
-    for command in (".verify", ".snapshot", ".unlock", ".transfer 1"):
+    for command in (".verify", ".compact", ".unlock", ".transfer 1"):
         done = nodes.raftsql(url, "-c", command)
         assert "not orders" in done.stdout + done.stderr
 

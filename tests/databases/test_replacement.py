@@ -92,7 +92,7 @@ def test_new_node_is_not_ready_while_a_database_is_copied(cluster: Cluster) -> N
     first = cluster.bootstrap("--transfer-bytes-per-second", "10000", "--log-tail-entries", "1")
     assert run("database", "create", "orders", "--url", first.url).returncode == 0
     query(first.url + "orders", "CREATE TABLE large AS SELECT randomblob(5000000)")
-    assert run("snapshot", "--url", first.url + "orders").returncode == 0
+    assert run("compact", "--url", first.url + "orders").returncode == 0
     node = cluster.node("--join", first.address).start()
     node.wait_for(lambda s: "orders is being copied" in str(s["unready_reason"]), "the copy")
 

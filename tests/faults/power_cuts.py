@@ -106,7 +106,7 @@ class Cluster(hosts.Hosts):
             if self.has_exited():
                 raise DataLost(f"a node refuses to start: {self.log_tails()}")
             output_of(*PROGRAM, "verify", "--url", self.url)
-            output_of(*PROGRAM, "snapshot", "--url", url_of(self.endpoint().ports[0]))
+            output_of(*PROGRAM, "compact", "--url", url_of(self.endpoint().ports[0]))
 
     def has_exited(self) -> bool:
         return any(process.poll() is not None for process in self.processes.values())

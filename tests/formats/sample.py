@@ -93,7 +93,7 @@ def _write_snapshot(node: SampleNode) -> None:
     with closing(connect(node.url, autocommit=True)) as connection:
         connection.executescript(SCHEMA)
     node.insert_once("key in snapshot")
-    node.admin.snapshot()
+    node.admin.compact()
     wait_until_archived(node.status)
 
 

@@ -166,7 +166,7 @@ def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> N
     with ReadChecker([node.address for node in cluster.nodes]) as checker:
         checker.wait_for_progress(wait_until)
         # Checkpoint, so that the row is in the database file. The WAL may still have a copy.
-        assert raftsql("snapshot", "--url", victim.address).returncode == 0
+        assert raftsql("compact", "--url", victim.address).returncode == 0
         assert find_offsets(victim.directory / "database.db", body(CORRUPTED_ROW).encode())
         victim.expect_errors(CORRUPTED_DATABASE)
         corrupt_row(victim, CORRUPTED_ROW)
@@ -261,7 +261,7 @@ def test_snapshot_transfer_resumes_after_corrupted_chunks(tmp_path: Path) -> Non
                 connection.executemany("INSERT INTO row VALUES(?)", rows)
                 for _ in range(50):
                     connection.execute("INSERT INTO row VALUES('later')")
-            assert raftsql("snapshot", "--url", first.address).returncode == 0
+            assert raftsql("compact", "--url", first.address).returncode == 0
             wait_until(lambda: first.status()["first_index"] > 20, "the log to be compacted")
             cluster.node(*STABLE_LEADER, "--join", first.address).start()
             wait_until(lambda: len(voters(first)) == 2, "the new node to become a voter")

@@ -25,7 +25,7 @@ def nodes(tmp_path: Path) -> Iterator[AdminCluster]:
     with AdminCluster(tmp_path / "nodes", 1) as started:
         execute(started, "CREATE TABLE t(x)")
         insert(started)
-        assert started.run("snapshot").code == 0
+        assert started.run("compact").code == 0
         yield started
 
 
@@ -93,7 +93,7 @@ def test_running_node_keeps_its_file_lock(nodes: AdminCluster, tmp_path: Path) -
     backup = str(tmp_path / "backup.db")
     execute(nodes, "VACUUM")
     assert_external_read_keeps_wal(database(nodes))
-    for command in [("snapshot",), ("verify",), ("backup", backup), ("restore", backup, "--yes")]:
+    for command in [("compact",), ("verify",), ("backup", backup), ("restore", backup, "--yes")]:
         assert nodes.run(*command).code == 0
         assert_external_read_keeps_wal(database(nodes))
     insert(nodes)

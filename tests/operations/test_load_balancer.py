@@ -99,7 +99,7 @@ def test_reports_cover_every_database(entrance: Entrance) -> None:
     assert any("marker" in statement["sql"] for statement in statements)
     assert entrance.run("status", database="orders").startswith("healthy")
     assert entrance.json("verify")["equal"]
-    assert "orders" in entrance.json("snapshot")["databases"]
+    assert "orders" in entrance.json("compact")["databases"]
 
 
 def test_backup_and_restore_of_all_databases(entrance: Entrance, tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_node_relays_only_to_members(entrance: Entrance) -> None:
 
 
 def test_shell(entrance: Entrance) -> None:
-    commands = ("-c", "SELECT 6 * 7", "-c", ".status", "-c", ".snapshot 1", "-c", ".snapshot")
+    commands = ("-c", "SELECT 6 * 7", "-c", ".status", "-c", ".compact 1", "-c", ".compact")
     result = nodes.raftsql(entrance.url(), "--format", "csv", *commands)
     assert result.returncode == 0, result.stderr
     assert "42" in result.stdout.split()

@@ -152,7 +152,7 @@ def test_other_commands(follower: int, run: Run, tmp_path: Path) -> None:
     assert run("verify")["equal"]
     assert run("unlock") == {"rolled_back": None, "canceled": None}
     assert run("clock")["now_ms"]
-    assert "compacted_index" in run("snapshot")
+    assert "compacted_index" in run("compact")
     assert len(run("promote", str(follower))) == 3
     assert run("backup", str(tmp_path / "copy.db"), "--node", str(follower))["index"]
     assert run("transfer", str(follower)) == {"leader": follower}

@@ -286,7 +286,7 @@ def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
         nodes.execute("DELETE FROM sines")
         if nodes.wait_for_leader() != leader:
             leader, stuck = stuck, leader
-        assert nodes.run("snapshot", url=nodes.addresses[leader - 1]).code == 0
+        assert nodes.run("compact", url=nodes.addresses[leader - 1]).code == 0
         nodes.diverge({stuck: 1, lagging: 1})
         nodes.wait_until_blocked(stuck)
         nodes.start(lagging)

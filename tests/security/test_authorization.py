@@ -105,7 +105,7 @@ def test_node_waiting_for_its_snapshot_rejects_anonymous_clients(cluster: Cluste
     with driver.connect(as_root(leader), autocommit=True) as root:
         for _ in range(50):
             root.execute("INSERT INTO private VALUES (1)")
-    command(leader, "snapshot")
+    command(leader, "compact")
     http_address, flags = http_flags()
     joining = cluster.node("--join", leader.address, *flags).start()
     wait_until(lambda: "led by" in joining.output(), "contact with the leader")

@@ -163,13 +163,12 @@ def test_verify_reports_identical_nodes(three_nodes: Cluster) -> None:
     assert result.stdout.count("leader") == 1
 
 
-def test_snapshot_and_metrics_commands(three_nodes: Cluster) -> None:
+def test_compact_and_metrics_commands(three_nodes: Cluster) -> None:
     run(three_nodes.url, "-c", "CREATE TABLE t(a)", "-c", "INSERT INTO t VALUES(1)")
     for number in ("1", "2", "3"):
-        result = run(three_nodes.url, "--format", "json", "-c", f".snapshot {number}")
-        snapshot = json.loads(result.stdout)[0]
-        assert snapshot["node"] in [node.address for node in three_nodes.nodes]
-        assert snapshot["snapshot index"] > 0
+        result = run(three_nodes.url, "-c", f".compact {number}")
+        assert result.returncode == 0
+        assert "compacted" in result.stderr
     result = run(three_nodes.url, "--format", "json", "-c", ".metrics")
     counted = {row["metric"]: row["value"] for row in json.loads(result.stdout)}
     assert counted["raft_members kind=voter"] == 3

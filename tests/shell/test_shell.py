@@ -146,7 +146,7 @@ def test_every_alias_targets_existing_command() -> None:
     assert targets <= set(commands.registry())
 
 
-@pytest.mark.parametrize("name", sorted(commands.dispatch.SQLITE3_COMMANDS))
+@pytest.mark.parametrize("name", sorted(commands.dispatch.HINTS))
 def test_sqlite3_command_hints_name_existing_commands(name: str) -> None:
     assert name not in commands.registry()
     with pytest.raises(CommandError) as raised:

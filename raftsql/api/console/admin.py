@@ -117,13 +117,10 @@ def _report(report: Any, items: str) -> Response:
     return JsonResponse(report | {"warning": statistics.partial_warning(report) or None})
 
 
-async def snapshot(request: ConsoleRequest) -> Response:
+async def compact(request: ConsoleRequest) -> Response:
     response = await _call(request, "Compact", admin_pb2.CompactRequest())
-    text = (
-        f"snapshot created at index {response.durable_index}; "
-        f"log compacted through index {response.compacted_index}"
-    )
-    request.console.monitor.record("snapshot", f"{text} (requested from the console)")
+    text = f"the log is compacted up to entry {response.compacted_index}"
+    request.console.monitor.record("compact", f"{text} (requested from the console)")
     return JsonResponse({"text": text})
 
 

@@ -107,7 +107,7 @@ ROUTES: Final = (
     Route("POST", "/api/actions/promote", ADMIN, admin.promote, admin.MemberBody),
     Route("POST", "/api/actions/remove", ADMIN, admin.remove, admin.MemberBody),
     Route("POST", "/api/actions/unlock", ADMIN, admin.unlock, admin.UnlockBody),
-    Route("POST", "/api/actions/snapshot", ADMIN, admin.snapshot),
+    Route("POST", "/api/actions/compact", ADMIN, admin.compact),
     Route("POST", "/api/actions/verify", ADMIN, admin.verify),
     Route("POST", "/api/actions/reset-statements", ADMIN, admin.reset_statements),
     Route("GET", "/api/statements", ADMIN, admin.statements),

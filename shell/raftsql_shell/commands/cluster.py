@@ -1,4 +1,4 @@
-"""Commands for operators: status, members, leadership, snapshots, verification, metrics."""
+"""Commands for operators: status, members, leadership, compaction, verification, metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ from raftsql_shell.members import (
     tolerance_warning,
 )
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import NO_LEADER, describe_holder, differences, only_main
+from raftsql_shell.reports import (
+    NO_LEADER,
+    describe_compaction,
+    describe_holder,
+    differences,
+    only_main,
+)
 
 if TYPE_CHECKING:
     from raftsql_shell.admin import NodeStatus
@@ -193,9 +199,9 @@ def remove(shell: Shell, node: str, yes: str = "") -> None:
         shell.note(warning)
 
 
-@command(".snapshot [NODE]")
-def snapshot(shell: Shell, node_id: str = "") -> None:
-    """Take a snapshot and compact the Raft log.
+@command(".compact [NODE]")
+def compact(shell: Shell, node_id: str = "") -> None:
+    """Checkpoint a node's database and compact its Raft log.
 
     Runs on NODE, or on the connected node by default. The node syncs its database to disk and
     discards the log entries that it has applied, except for recent ones that a slow follower may
@@ -207,10 +213,8 @@ def snapshot(shell: Shell, node_id: str = "") -> None:
         node = admin.address_of(_parse_node_id(node_id))
     else:
         node = admin.node_status(shell.client.node)["address"]
-    response = admin.snapshot(node)
-    row = (node, response["durable_index"], response["compacted_index"])
-    shell.table(("node", "snapshot index", "compacted index"), [row])
-    _note_left_out(shell, "`raftsql snapshot` covers all")
+    shell.note(describe_compaction(admin.compact(node)["compacted_index"]))
+    _note_left_out(shell, "`raftsql compact` covers all")
 
 
 @command(".verify")

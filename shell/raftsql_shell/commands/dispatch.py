@@ -23,7 +23,7 @@ Handler: TypeAlias = "Callable[..., None]"
 The function receives the shell, followed by the arguments that the command's usage line lists.
 """
 
-SQLITE3_COMMANDS: Final = {
+HINTS: Final = {
     ".clone": "use .backup FILE",
     ".eqp": "put .explain before the statement",
     ".load": "raftsql does not support loadable extensions",
@@ -32,9 +32,10 @@ SQLITE3_COMMANDS: Final = {
     ".save": "use .backup FILE",
     ".separator": "use .mode csv or .mode tsv",
     ".shell": "exit the shell to run a program, or pipe results with .output |PROGRAM",
+    ".snapshot": "use .backup FILE to save a snapshot, or .compact to compact the log",
     ".system": "exit the shell to run a program, or pipe results with .output |PROGRAM",
 }
-"""Hints for commands of the sqlite3 shell that raftsql does not have."""
+"""Hints for commands that other shells have, such as sqlite3."""
 
 ALIASES: Final = (
     (r"(?:help|\?|\\[?h])", ".help"),
@@ -112,8 +113,8 @@ def find(name: str) -> Command:
     known = registry()
     if name in known:
         return known[name]
-    if name in SQLITE3_COMMANDS:
-        raise CommandError(f"unknown command: {name}; {SQLITE3_COMMANDS[name]}")
+    if name in HINTS:
+        raise CommandError(f"unknown command: {name}; {HINTS[name]}")
     matching = [other for other in known if other.startswith(name)] if len(name) > 1 else []
     if len(matching) == 1:
         return known[matching[0]]

@@ -26,7 +26,7 @@ export class Actions {
     this.live = live;
     this.buttons = h('div', { class: 'actions' },
       CAN_CHANGE_MEMBERS ? this.button('Add member', () => this.add()) : null,
-      this.button('Snapshot', () => this.snapshot()),
+      this.button('Compact', () => this.compact()),
       this.button('Verify', () => this.verify()),
       this.button('Backup', () => this.backup()),
       me.archive ? this.button('Archive', showArchive) : null);
@@ -118,14 +118,14 @@ export class Actions {
     });
   }
 
-  snapshot() {
+  compact() {
     const nodeId = this.me.node_id;
     void confirmAction({
-      title: `Take a snapshot on node ${nodeId}?`,
+      title: `Compact the log of node ${nodeId}?`,
       paragraphs: [`Node ${nodeId} syncs its database to disk and discards all but the most recent log entries. `
         + 'Nodes also do this automatically as the log grows. Writes are not blocked.'],
-      confirm: 'Take a snapshot',
-      act: () => act('snapshot'),
+      confirm: 'Compact the log',
+      act: () => act('compact'),
     });
   }
 

@@ -113,7 +113,7 @@ def test_every_action_asks_for_confirmation(browser: Browser, nodes: Consoles) -
         f"Make node {follower} leader",
         f"Remove node {follower}",
         "Add member",
-        "Snapshot",
+        "Compact",
         "Verify",
         "Backup",
     ):
@@ -137,15 +137,15 @@ def test_transfers_leadership(browser: Browser, nodes: Consoles) -> None:
 
 
 @pytest.mark.nightly
-def test_verify_and_snapshot_actions(browser: Browser, nodes: Consoles) -> None:
+def test_verify_and_compact_actions(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
     page.see("is the leader in term")
     page.click("[data-action=Verify]")
     page.button("Verify replicas")
     page.see("all nodes are equal", "#notices")
-    page.click("[data-action=Snapshot]")
-    page.button("Take a snapshot")
-    page.see("snapshot created", "#notices")
+    page.click("[data-action=Compact]")
+    page.button("Compact the log")
+    page.see("log is compacted", "#notices")
 
 
 @pytest.mark.nightly

@@ -130,9 +130,9 @@ def test_node_rejects_action_from_manually_enabled_button(
 ) -> None:
     page = log_in(browser.open(secured.pages[1]), "ann")
     page.see("is the leader in term")
-    page.run("document.querySelector('[data-action=Snapshot]').disabled = false")
-    page.click("[data-action=Snapshot]")
-    page.button("Take a snapshot")
+    page.run("document.querySelector('[data-action=Compact]').disabled = false")
+    page.click("[data-action=Compact]")
+    page.button("Compact the log")
     page.see("admin", "dialog[open] .error")
 
 
