@@ -7,6 +7,7 @@ of their input.
 from __future__ import annotations
 
 import logging
+import math
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -60,6 +61,7 @@ class Client:
         self, url: str | None, *, consistency: str | None = None, timeout: float | None = None
     ) -> None:
         self.parameters: dict[str, Any] = {}
+        self._statement_timeout: float | None = None
         self._open(url, parse_and_prompt(url), consistency, timeout)
 
     def _open(
@@ -74,6 +76,7 @@ class Client:
             autocommit=True,
             consistency=None if consistency is None else consistency_level(consistency),
             timeout=timeout,
+            statement_timeout=self._statement_timeout,
             application_name="raftsql-shell",
         )
         self.url = url
@@ -105,6 +108,11 @@ class Client:
         url = default_url(name) if self.url is None else with_database(self.url, name)
         self._open(url, replace(self.address, database=name), old.consistency, old.timeout)
         old.close()
+
+    def set_statement_timeout(self, seconds: float) -> None:
+        """Set the statement timeout of this connection, and of those that replace it."""
+        self.connection.execute(f"PRAGMA statement_timeout = {math.ceil(seconds * 1000)}")
+        self._statement_timeout = seconds
 
     def execute(self, sql: str) -> Cursor:
         names = parameters(sql)

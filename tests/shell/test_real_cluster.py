@@ -163,6 +163,12 @@ def test_verify_reports_identical_nodes(three_nodes: Cluster) -> None:
     assert result.stdout.count("leader") == 1
 
 
+def test_timeout_command_sets_statement_timeout(three_nodes: Cluster) -> None:
+    show = ("-c", "PRAGMA statement_timeout", "-c", ".use main", "-c", ".timeout")
+    result = run(three_nodes.url, "--no-headers", "-c", ".timeout 600", *show)
+    assert result.stdout.split() == ["600000", "600"]
+
+
 def test_compact_and_metrics_commands(three_nodes: Cluster) -> None:
     run(three_nodes.url, "-c", "CREATE TABLE t(a)", "-c", "INSERT INTO t VALUES(1)")
     for number in ("1", "2", "3"):

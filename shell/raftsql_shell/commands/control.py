@@ -104,9 +104,14 @@ def consistency(shell: Shell, level: str = "") -> None:
 
 @command(".timeout [SECONDS]")
 def timeout(shell: Shell, text: str = "") -> None:
-    """Set or show the statement timeout in seconds."""
+    """Set or show the statement timeout in seconds.
+
+    A node interrupts a statement that runs for longer. The cluster may limit how far you can raise
+    the timeout. Without SECONDS, the command shows the value that is in effect.
+    """
     if not text:
-        shell.text(f"{shell.client.connection.timeout:g}")
+        ((milliseconds,),) = shell.client.connection.execute("PRAGMA statement_timeout")
+        shell.text(f"{milliseconds / 1000:g}")
         return
     try:
         seconds = float(text)
@@ -114,7 +119,7 @@ def timeout(shell: Shell, text: str = "") -> None:
         seconds = 0.0
     if not 0 < seconds < 1e9:
         raise CommandError(f"invalid timeout: {text!r}; expected a positive number of seconds")
-    shell.client.connection.timeout = seconds
+    shell.client.set_statement_timeout(seconds)
 
 
 @command(".help [COMMAND]")
