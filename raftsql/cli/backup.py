@@ -67,9 +67,9 @@ from raftsql_proto.responses import VerifyResponse
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.backup import (
     check_closed,
+    check_extensions,
     check_name,
     check_target,
-    check_unencrypted_name,
 )
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError, Progress, reason
@@ -157,10 +157,14 @@ def _recipient(text: str) -> str:
 
 
 def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
+    check_extensions(
+        options.file,
+        sql=options.sql,
+        compression=options.compression,
+        encrypted=bool(options.encrypt_to),
+    )
     if options.all:
         return backup_all(admin.main, options)
-    if not options.encrypt_to:
-        check_unencrypted_name(options.file)
     directory = Path(gettempdir())
     store = None
     if "://" in options.file:

@@ -36,7 +36,7 @@ from raftsql.storage.files import Files
 from raftsql_common.backup_label import FORMAT
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.backup import check_target, check_unencrypted_name
+from raftsql_shell.backup import check_target
 from raftsql_shell.output import CommandError, pluralize
 
 _EXTENSIONS: Final = {"": "", "gzip": ".gz", "zstd": ".zst"}
@@ -55,8 +55,6 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     """
     if options.sql or options.file == "-":
         raise CommandError("--all writes a directory of SQLite files; omit --sql, and don't use -")
-    if not options.encrypt_to:
-        check_unencrypted_name(options.file)
     started = time.monotonic()
     destination = files.destination(options.file)
     node = "" if options.node is None else main.address_of(options.node)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
     """Back up the database to `path`, and return the backup's log index, size and digest."""
-    check_unencrypted_name(str(path))
+    check_extensions(str(path))
     path = path.resolve()  # If the path is a symbolic link, replace its target.
     check_target(path, force=force)
     try:
@@ -98,13 +98,24 @@ def check_target(path: Path, *, force: bool) -> None:
     check_name(path)
 
 
-def check_unencrypted_name(name: str) -> None:
-    """Raise CommandError if an unencrypted backup would have the name of an encrypted file."""
-    if name.lower().endswith(".age"):
-        raise CommandError(
-            f"{name} ends with .age, but the backup would not be encrypted; use"
-            " `raftsql backup` with --encrypt-to KEY, or choose another name"
-        )
+def check_extensions(
+    name: str, *, sql: bool = False, compression: str = "", encrypted: bool = False
+) -> None:
+    """Raise CommandError if a backup's name promises a format that the backup would not have."""
+    formats = (  # From the outermost to the innermost, as in dump.sql.gz.age.
+        (".age", encrypted, "encrypted", "--encrypt-to KEY"),
+        (".gz", compression == "gzip", "compressed with gzip", "--gzip"),
+        (".zst", compression == "zstd", "compressed with zstd", "--zstd"),
+        (".sql", sql, "an SQL dump", "--sql"),
+    )
+    rest = name.lower()
+    for extension, is_chosen, description, flag in formats:
+        if rest.endswith(extension) and not is_chosen:
+            raise CommandError(
+                f"{name} has the extension {extension}, but the backup would not be {description};"
+                f" use `raftsql backup` with {flag}, or choose another name"
+            )
+        rest = rest.removesuffix(extension)
 
 
 def check_name(path: Path) -> None:

@@ -149,6 +149,11 @@ def test_word_that_is_neither_command_nor_host_gets_hint(
     assert hint in error
 
 
+def test_backup_checks_every_extension(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["backup", "dump.sql.gz", "--gzip"]) == 1
+    assert "--sql" in capsys.readouterr().err
+
+
 def test_shell_connects_to_bare_host_name(logins: list[tuple[str, str, str]]) -> None:
     assert main(["localhost"]) == 3
     assert logins == [("localhost:4001", "", "")]

@@ -59,8 +59,14 @@ def test_backup_rejects_path_with_existing_wal(shell: CapturingShell, tmp_path: 
     assert not (tmp_path / "copy.db").exists()
 
 
-def test_backup_rejects_name_of_encrypted_file(shell: CapturingShell, tmp_path: Path) -> None:
-    assert "--encrypt-to" in shell.type(f".backup {tmp_path}/copy.db.age")
+@pytest.mark.parametrize(
+    ("name", "flag"),
+    [("a.db.age", "--encrypt-to"), ("a.db.gz", "--gzip"), ("a.zst", "--zstd"), ("a.SQL", "--sql")],
+)
+def test_backup_rejects_name_of_other_format(
+    shell: CapturingShell, tmp_path: Path, name: str, flag: str
+) -> None:
+    assert flag in shell.type(f".backup {tmp_path}/{name}")
     assert list(tmp_path.iterdir()) == []
 
 
