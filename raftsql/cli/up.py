@@ -24,7 +24,7 @@ from urllib.parse import quote
 
 from raftsql.cli import Flags, add_arguments, switch
 from raftsql.cli.certificates import DevelopmentCertificates, certificates_in
-from raftsql.storage.files import Files
+from raftsql.storage.files import File, Files
 
 PEER_PORT_OFFSET = 1_000
 """The default offset from a node's client port to its peer port in `raftsql serve`."""
@@ -89,7 +89,9 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # `nohup` ignores the signal.
         signal.signal(signal.SIGHUP, _interrupt)  # The terminal was closed.
     nodes: Nodes = []
+    resources = ExitStack()
     try:
+        resources.callback(_lock(options.data_dir).close)
         return _run(options, _ports(options.port, options.nodes, offsets), nodes)
     except StartupError as error:
         problem = str(error)
@@ -100,6 +102,7 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
         return 0
     finally:
         _stop(nodes)
+        resources.close()
     print(f"raftsql up: {problem}", file=sys.stderr)
     return 1
 
@@ -164,6 +167,19 @@ def _features(options: argparse.Namespace, http_address: str) -> list[str]:
     if options.local_reads:
         flags += ["--local-reads-group", str(os.getegid())]
     return flags
+
+
+def _lock(directory: Path) -> File:
+    """Create and lock the directory. Raise StartupError if another `raftsql up` uses it."""
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / "up.lock"
+    lock = Files().lock(path)
+    if lock is None:
+        raise StartupError(
+            f"process {path.read_text().strip()} is already running the cluster in {directory};"
+            " connect to it with `raftsql URL`, or start another one with --data-dir and --port"
+        )
+    return lock
 
 
 def _orphaned_pids(directory: Path) -> str:
@@ -235,7 +251,6 @@ def _repeat_lost_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
 def _start(
     number: int, addresses: list[str], directory: Path, flags: list[str]
 ) -> subprocess.Popen[bytes]:
-    directory.mkdir(parents=True, exist_ok=True)
     # -P prevents a directory named raftsql in the working directory from shadowing the package.
     command = [
         sys.executable, "-P", "-m", "raftsql", "serve",

@@ -92,7 +92,7 @@ class Prompt:
         shell.output.pager = pager_command(config.pager)
         prompt = self._prompt(config)
         self.monitor.start()
-        print(f"raftsql {__version__}, {shell.client.address}. Type .help for help.")
+        print(f"raftsql {__version__}. Type .help for help.")
         try:
             while not shell.done:
                 try:
