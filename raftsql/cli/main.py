@@ -21,35 +21,50 @@ from raftsql_common import platform
 INTERRUPTED: Final = 130
 """The conventional exit code of a process that was interrupted by Ctrl-C."""
 
-COMMANDS = {
-    "serve": "Run a node",
-    "up": "Run a local cluster for development",
-    "run": "Redirect a Python program's SQLite files to a cluster (experimental)",
-    "status": "Show the health of the cluster and list its members",
-    "statements": "Show which statements take the most time",
-    "members": "List the members of the cluster",
-    "promote": "Promote a learner to a voter",
-    "demote": "Demote a voter to a learner",
-    "remove": "Permanently remove a node from the cluster",
-    "transfer": "Transfer leadership to another node",
-    "unlock": "Release the write lock, or cancel a statement or transaction",
-    "clock": "Compare the log's clock with the nodes' clocks, or reset it",
-    "compact": "Checkpoint a node's database and compact its Raft log",
-    "backup": "Back up one database or all of them while the cluster is running",
-    "restore": "Restore one database or all of them from a backup or to a point in time",
-    "history": "List recent writes in the archive, to find a point in time",
-    "branch": "Restore a point in time into a new single-node cluster",
-    "verify": "Check that all nodes have identical data",
-    "repair": "Show nodes that are stuck, and choose whose data to keep",
-    "watch": "Stream committed changes as JSON lines (experimental)",
-    "database": "Create, list, clone and drop databases",
-    "user": "Manage users and permissions",
-    "cert": "Create and renew TLS certificates",
-    "version": "Show the version and the SQL fingerprint",
-    "recover": "Rebuild the cluster from one surviving node after losing quorum",
+_GROUPS: Final = {
+    "running nodes": {
+        "up": "Run a local cluster for development",
+        "serve": "Run a node",
+        "version": "Show the version and the SQL fingerprint",
+    },
+    "backup and restore": {
+        "backup": "Back up one database or all of them while the cluster is running",
+        "restore": "Restore one database or all of them from a backup or to a point in time",
+        "history": "List recent writes in the archive, to find a point in time",
+        "branch": "Restore a point in time into a new single-node cluster",
+    },
+    "monitoring": {
+        "status": "Show the health of the cluster and list its members",
+        "statements": "Show which statements take the most time",
+        "verify": "Check that all nodes have identical data",
+    },
+    "databases and security": {
+        "database": "Create, list, clone and drop databases",
+        "user": "Manage users and permissions",
+        "cert": "Create and renew TLS certificates",
+    },
+    "membership": {
+        "members": "List the members of the cluster",
+        "promote": "Promote a learner to a voter",
+        "demote": "Demote a voter to a learner",
+        "remove": "Permanently remove a node from the cluster",
+        "transfer": "Transfer leadership to another node",
+    },
+    "maintenance and recovery": {
+        "unlock": "Release the write lock, or cancel a statement or transaction",
+        "compact": "Checkpoint a node's database and compact its Raft log",
+        "clock": "Compare the log's clock with the nodes' clocks, or reset it",
+        "repair": "Show nodes that are stuck, and choose whose data to keep",
+        "recover": "Rebuild the cluster from one surviving node after losing quorum",
+    },
+    "experimental": {
+        "run": "Redirect a Python program's SQLite files to a cluster (experimental)",
+        "watch": "Stream committed changes as JSON lines (experimental)",
+    },
 }
-"""The subcommands and their descriptions, in the order in which `--help` lists them."""
+"""The subcommands and their descriptions, under the headings of `--help`."""
 
+COMMANDS: Final = {name: text for group in _GROUPS.values() for name, text in group.items()}
 
 _SERVER_COMMANDS: Final = frozenset(
     {
@@ -178,7 +193,7 @@ def _main(arguments: list[str]) -> int:
         return 2
     from raftsql_shell.program import main as shell
 
-    return shell(arguments, COMMANDS)
+    return shell(arguments, _GROUPS)
 
 
 def _unknown_command(word: str) -> str:

@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftsql_driver import errors
 from raftsql_driver.conninfo import LEVELS
@@ -29,8 +29,11 @@ stops at the first error unless it contains `.bail off`.
 exit codes: 0 success; 1 a statement or command failed; 2 invalid arguments; 3 no node is reachable
 """
 
+Subcommands: TypeAlias = Mapping[str, Mapping[str, str]]
+"""For each heading in `--help`, the names and descriptions of its commands."""
 
-def main(arguments: Sequence[str], subcommands: Mapping[str, str] | None = None) -> int:
+
+def main(arguments: Sequence[str], subcommands: Subcommands | None = None) -> int:
     """Run the shell and return its exit code. `--help` lists `subcommands` with descriptions."""
     try:
         options = parse(arguments, subcommands)
@@ -113,15 +116,16 @@ def _parameter(text: str) -> tuple[str, Any]:
     return name, parse_value(value)
 
 
-def _description(subcommands: Mapping[str, str]) -> str:
+def _description(subcommands: Subcommands) -> str:
     lines = ["A replicated SQL database. Without a command, raftsql opens an SQL shell."]
+    for heading, group in subcommands.items():
+        lines += ["", f"{heading}:", *(f"  {name:<12}{text}" for name, text in group.items())]
     if subcommands:
-        lines += ["", "commands:", *(f"  {name:<12}{text}" for name, text in subcommands.items())]
         lines += ["", "Run `raftsql COMMAND --help` for the options of a command."]
     return "\n".join(lines)
 
 
-def parser(subcommands: Mapping[str, str] | None = None) -> argparse.ArgumentParser:
+def parser(subcommands: Subcommands | None = None) -> argparse.ArgumentParser:
     arguments = argparse.ArgumentParser(
         "raftsql",
         usage="raftsql [URL] [-c SQL]... [-f FILE]... [options]\n       raftsql COMMAND [options]",
@@ -168,9 +172,7 @@ def parser(subcommands: Mapping[str, str] | None = None) -> argparse.ArgumentPar
     return arguments
 
 
-def parse(
-    arguments: Sequence[str], subcommands: Mapping[str, str] | None = None
-) -> argparse.Namespace:
+def parse(arguments: Sequence[str], subcommands: Subcommands | None = None) -> argparse.Namespace:
     """Parse the command line. Raises SystemExit with code 2 if it is invalid."""
     command_line = parser(subcommands)
     options, rest = command_line.parse_known_args(arguments)

@@ -54,6 +54,11 @@ def test_every_documented_command_exists() -> None:
     assert documented == set(commands.registry())
 
 
+def test_every_command_is_in_one_help_group() -> None:
+    grouped = " ".join(commands.control.HELP_GROUPS.values()).split()
+    assert sorted(grouped) == list(commands.registry())
+
+
 def test_every_format_is_documented() -> None:
     missing = [
         mode

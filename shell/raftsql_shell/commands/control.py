@@ -122,6 +122,18 @@ def timeout(shell: Shell, text: str = "") -> None:
     shell.client.set_statement_timeout(seconds)
 
 
+HELP_GROUPS: Final = {
+    "Schema": ".tables .views .schema .indexes .describe",
+    "Output": ".mode .headers .nullvalue .width .timer .echo .pager .output .once",
+    "Files": ".read .bail .import .dump .backup .restore .edit",
+    "Statements": ".explain .check .parameter .watch .favorite",
+    "Session": ".connect .use .databases .consistency .timeout .help .quit .exit",
+    "Cluster": ".status .members .leader .transfer .statements .activity .unlock .promote .demote"
+    " .remove .verify .compact .metrics",
+}
+"""The headings in `.help`, and the commands under each."""
+
+
 @command(".help [COMMAND]")
 def help(shell: Shell, name: str = "") -> None:
     """List all commands, or show the help for COMMAND."""
@@ -129,9 +141,11 @@ def help(shell: Shell, name: str = "") -> None:
         selected = find(name if name.startswith(".") else f".{name}")
         shell.text(f"{selected.usage}\n\n{selected.help}")
         return
-    width = max(map(len, registry()))
-    lines = [f"{entry.name:{width}}  {entry.summary}" for entry in registry().values()]
-    shell.text("\n".join([*lines, "", "Type .help COMMAND for details."]))
+    width, lines = max(map(len, registry())), []
+    for heading, names in HELP_GROUPS.items():
+        entries = [f"  {each:{width}} {find(each).summary}" for each in names.split()]
+        lines += [f"{heading}:", *entries, ""]
+    shell.text("\n".join([*lines, "Type .help COMMAND for details."]))
 
 
 @command(".quit")
