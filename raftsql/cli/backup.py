@@ -46,7 +46,6 @@ from raftsql.cli.backup_files import (
     download,
     identity_flag,
     note_left_out,
-    size_and_time,
     write_backup,
 )
 from raftsql.cli.cluster import report_errors
@@ -73,7 +72,7 @@ from raftsql_shell.backup import (
 )
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError, Progress, reason
-from raftsql_shell.reports import differences, only_main
+from raftsql_shell.reports import checksum_lines, describe_backup, only_main, verdict
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -199,8 +198,7 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         result = {"file": options.file, "index": index, "size_bytes": size, "digest": digest}
         print(json.dumps(result | {"seconds": round(seconds, 3), "left_out": left_out}))
     else:
-        amount = size_and_time(size, seconds)
-        print(f"{options.file}: backed up through entry {index}, {amount}, BLAKE3 {digest}")
+        print(f"{describe_backup(options.file, index, size, seconds)}, BLAKE3 {digest}")
     return 0
 
 
@@ -353,12 +351,7 @@ def _compare_file(path: Path, name: Path, report: VerifyResponse) -> _FileCompar
 
 
 def _print_verify(report: VerifyResponse, file: _FileComparison | None = None) -> None:
-    print(f"checksums at entry {report['index']}:")
-    for node in report["nodes"]:
-        checksum = node["checksum"] or f"unknown: {node['problem']}"
-        print(f"  node {node['node_id']:<4} {node['address']:24} {checksum}")
-    for difference in differences(report):
-        print(f"  {difference}")
+    print("\n".join(checksum_lines(report)))
     if file:
         if file["equal"]:
             print(f"  {file['path']} matches the cluster")
@@ -366,18 +359,7 @@ def _print_verify(report: VerifyResponse, file: _FileComparison | None = None) -
             print(f"  {file['path']} has a different schema")
         for name in file["tables"]:
             print(f"  table {name} differs in {file['path']}")
-    for node_id in report["corrupted"]:
-        print(f"  node {node_id} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md")
-    if report["differences"]:
-        print(
-            "the nodes DIFFER; those that disagree with the majority are repairing themselves"
-            if report["majority"]
-            else "the nodes DIFFER, and no majority agrees on a checksum"
-        )
-    elif not report["complete"]:
-        print("the nodes that responded are equal, but some nodes could not be checked")
-    else:
-        print("all nodes are equal")
+    print(verdict(report))
 
 
 # Archives.

@@ -31,13 +31,14 @@ from msgspec.structs import replace
 from raftsql.backup import encryption, files, manifest
 from raftsql.backup.archive import ENCRYPTED_EXTENSION
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
-from raftsql.cli.backup_files import download, local_path, size_and_time, write_backup
+from raftsql.cli.backup_files import download, local_path, write_backup
 from raftsql.storage.files import Files
 from raftsql_common.backup_label import FORMAT
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_target
 from raftsql_shell.output import CommandError, pluralize
+from raftsql_shell.reports import size_and_time
 
 _EXTENSIONS: Final = {"": "", "gzip": ".gz", "zstd": ".zst"}
 

@@ -49,10 +49,6 @@ def note_left_out(command: str, names: list[str]) -> list[str]:
     return names
 
 
-def size_and_time(size_bytes: int, seconds: float) -> str:
-    return f"{size_bytes / (1 << 20):.1f} MiB in {seconds:.1f} s"
-
-
 def _check_integrity(path: Path, node_id: int) -> None:
     if corruption := files.find_file_corruption(path):
         raise CommandError(

@@ -33,7 +33,7 @@ from raftsql_shell.members import (
     tolerance_warning,
 )
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import describe_compaction, only_main
+from raftsql_shell.reports import describe_compaction, format_size, only_main
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
 STATUS_SECONDS: Final = 4.0
@@ -133,8 +133,8 @@ def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     if view["members"]:
         lines += ["", _members(view["members"])[1]]
     if databases := check_databases(view, by_node):
-        rows = [(d.name, d.health, d.leader, round(d.size_bytes / (1 << 20), 1)) for d in databases]
-        lines += ["", format_table(("database", "health", "leader", "size MB"), rows)]
+        rows = [(d.name, d.health, d.leader, format_size(d.size_bytes)) for d in databases]
+        lines += ["", format_table(("database", "health", "leader", "size"), rows)]
     return status, "\n".join(lines)
 
 

@@ -14,6 +14,7 @@ from raftsql.cli.cluster import Command, Output, format_table, run_command
 from raftsql_common import routing
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError, confirm
+from raftsql_shell.reports import DATABASE_COLUMNS, database_row
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -49,11 +50,7 @@ def _drop(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 def _list(admin: AdminClient, options: argparse.Namespace) -> Output:
     databases = admin.databases()
-    rows = [
-        (d["name"], d["id"], d["leader"], round(d["size_bytes"] / (1 << 20), 1), d["problem"])
-        for d in databases
-    ]
-    return databases, format_table(("name", "id", "leader", "size MB", "problem"), rows)
+    return databases, format_table(DATABASE_COLUMNS, map(database_row, databases))
 
 
 def _valid_name(text: str) -> str:

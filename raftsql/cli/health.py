@@ -14,7 +14,7 @@ from raftsql_proto.responses import BlockedWrites, WriteLockHolder
 from raftsql_proto.responses import StatusResponse as Status
 from raftsql_shell.members import Member, is_silent, tolerated_failures
 from raftsql_shell.output import pluralize
-from raftsql_shell.reports import NO_LEADER, describe_holder
+from raftsql_shell.reports import NO_LEADER, describe_holder, format_size
 
 REPAIR_RUNBOOK: Final = "docs/operations/runbooks/divergence.md"
 
@@ -166,9 +166,9 @@ def _facts(own: Status, view: Status) -> Iterator[tuple[str, str]]:
     yield "node", f"{own['node_id']} at {own['address']}, {own['role']}, up for {uptime}"
     if view["leader"]:
         yield "leader", f"{view['leader']} at {view['leader_address']}, term {view['term']}"
-    megabytes = (own["database_bytes"] + own["wal_bytes"]) / (1 << 20)
+    size = format_size(own["database_bytes"] + own["wal_bytes"])
     name = "" if own["database"] in ("", MAIN) else f"{own['database']}, "
-    yield "database", f"{name}{megabytes:,.1f} MB, applied up to entry {own['applied_index']}"
+    yield "database", f"{name}{size}, applied up to entry {own['applied_index']}"
     if holder := view["write_lock_holder"]:
         yield "write lock", describe_holder(holder)
     if (archive := view["archive"]) and archive["index"]:

@@ -28,7 +28,7 @@ from blake3 import blake3
 from raftsql.backup.manifest import SavedUser
 from raftsql.cli import YES, add_arguments, switch
 from raftsql.cli.archive import point_in_time_flags
-from raftsql.cli.backup_files import note, note_left_out, size_and_time
+from raftsql.cli.backup_files import note, note_left_out
 from raftsql.cli.restore_sources import Contents, File, Point, parse_source
 from raftsql.databases.catalog import MAX_DATABASES
 from raftsql.replica.database import SPARE_BYTES
@@ -36,6 +36,7 @@ from raftsql_common.routing import MAIN
 from raftsql_proto.responses import Account
 from raftsql_shell.admin import AdminClient, Unauthenticated
 from raftsql_shell.output import CommandError, pluralize
+from raftsql_shell.reports import describe_restore, size_and_time
 from raftsql_shell.restore import ask, check, upload
 
 TEMPORARY_ADMIN: Final = "raftsql-restore"
@@ -120,7 +121,7 @@ def _restore_data(admin: AdminClient, contents: Contents, flags: _Flags) -> None
         result |= {"left_out": others, "unreachable": [*response.unreachable]}
         print(json.dumps(result | {"seconds": round(seconds, 3)}))
         return
-    print(f"restored {backup.name} as entry {response.index}: {size_and_time(size, seconds)}")
+    print(describe_restore(backup.name, response.index, size, seconds))
     for node in response.unreachable:
         print(f"node {node} is unreachable and will catch up when it returns")
 

@@ -23,7 +23,7 @@ def member_rows(members: Sequence[Member]) -> list[Row]:
         (
             member["node_id"],
             member["address"],
-            "leader" if member["leader"] else "voter" if member["voter"] else "learner",
+            "leader" if member["leader"] else "follower" if member["voter"] else "learner",
             member["match_index"],
             member["version"],
             build_in(member["fingerprint"]),

@@ -8,9 +8,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftsql_proto.responses import VerifyResponse, WriteLockHolder
+from raftsql_proto.responses import DatabaseSummary, VerifyResponse, WriteLockHolder
+from raftsql_shell.formats import Row
 
 NO_LEADER: Final = "no leader is known; is a majority of the nodes running?"
+
+DATABASE_COLUMNS: Final = ("name", "id", "leader", "size", "problem")
+
+
+def database_row(database: DatabaseSummary) -> Row:
+    size = format_size(database["size_bytes"])
+    return database["name"], database["id"], database["leader"], size, database["problem"]
 
 
 def describe_holder(holder: WriteLockHolder) -> str:
@@ -27,6 +35,24 @@ def describe_holder(holder: WriteLockHolder) -> str:
     return text + (f"; last statement: {holder['statement']}" if holder.get("statement") else "")
 
 
+def format_size(size_bytes: int) -> str:
+    if size_bytes < 1 << 20:
+        return f"{size_bytes / (1 << 10):,.1f} KiB"
+    return f"{size_bytes / (1 << 20):,.1f} MiB"
+
+
+def size_and_time(size_bytes: int, seconds: float) -> str:
+    return f"{format_size(size_bytes)} in {seconds:.1f} s"
+
+
+def describe_backup(name: str, index: int, size_bytes: int, seconds: float) -> str:
+    return f"{name}: backed up through entry {index}, {size_and_time(size_bytes, seconds)}"
+
+
+def describe_restore(name: str, index: int, size_bytes: int, seconds: float) -> str:
+    return f"restored {name} as entry {index}: {size_and_time(size_bytes, seconds)}"
+
+
 def describe_compaction(index: int) -> str:
     """Describe a log whose entries up to `index` have been discarded."""
     if not index:
@@ -41,8 +67,25 @@ def only_main(others: list[str], hint: str) -> list[str]:
     return [f"this covers only the database main, not {', '.join(others)}; {hint}"]
 
 
-def differences(report: VerifyResponse) -> Iterator[str]:
-    """Yield a line for each table that differs between nodes in a `verify` report."""
+def checksum_lines(report: VerifyResponse) -> Iterator[str]:
+    """Yield each node's checksum in a `verify` report, and then what is wrong."""
+    yield f"checksums at entry {report['index']}:"
+    for node in report["nodes"]:
+        checksum = node["checksum"] or f"unknown: {node['problem']}"
+        yield f"  node {node['node_id']:<4} {node['address']:24} {checksum}"
     for difference in report["differences"]:
         subject = "the schema" if difference["table"] is None else f"table {difference['table']}"
-        yield f"{subject} differs on {', '.join(f'node {node}' for node in difference['nodes'])}"
+        yield f"  {subject} differs on {', '.join(f'node {n}' for n in difference['nodes'])}"
+    for node_id in report["corrupted"]:
+        yield f"  node {node_id} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md"
+
+
+def verdict(report: VerifyResponse) -> str:
+    """Return the conclusion of a `verify` report."""
+    if report["differences"] and report["majority"]:
+        return "the nodes DIFFER; those that disagree with the majority are repairing themselves"
+    if report["differences"]:
+        return "the nodes DIFFER, and no majority agrees on a checksum"
+    if not report["complete"]:
+        return "the nodes that responded are equal, but some nodes could not be checked"
+    return "all nodes are equal"

@@ -134,8 +134,12 @@ def test_chooses_free_ports_for_port_0(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_reports_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
+def test_tells_running_cluster_from_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "2")
+    beside, _ = start(tmp_path, 0, "--nodes", "2")
+    stderr = beside.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
+    assert f"process {process.pid} " in stderr
+    assert ": kill " not in stderr
     process.kill()
     process.communicate()
     again, _ = start(tmp_path, 0, "--nodes", "2")

@@ -294,8 +294,8 @@ def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
         with pytest.raises(CommandError, match="disk space"):
             call(tenants.url_of(""), "CreateDatabase", name="more")
         operator = tenants.operator()
-        (snapshot,) = operator.run_all(steps("disk-full", "raftsql compact"))
-        assert snapshot.stdout.count("compacted") == 4
+        (compaction,) = operator.run_all(steps("disk-full", "raftsql compact"))
+        assert compaction.stdout.count("compacted") == 4
         assert not error_of(tenants, "orders", "DELETE FROM spare WHERE rowid = 1")
         operator.run_all(["raftsql database drop unused --yes"])
         for disk in disks:

@@ -70,11 +70,12 @@ def test_failed_connect_keeps_current_connection(
 def test_connect_keeps_settings_unless_url_overrides_them(
     server: ShellServer, shell: CapturingShell
 ) -> None:
-    shell.type(".consistency quorum\n.timeout 77\n")
+    shell.type(".consistency quorum\n")
+    shell.client.connection.timeout = 77
     shell.type(f".connect {server.url}")
-    assert shell.type(".consistency\n.timeout\n") == "quorum\n77\n"
+    assert (shell.type(".consistency"), shell.client.connection.timeout) == ("quorum\n", 77)
     shell.type(f".connect {server.url}?consistency=stale&timeout=5")
-    assert shell.type(".consistency\n.timeout\n") == "stale\n5\n"
+    assert (shell.type(".consistency"), shell.client.connection.timeout) == ("stale\n", 5)
 
 
 def test_rejects_oversized_node_id(shell: CapturingShell) -> None:

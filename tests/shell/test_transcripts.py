@@ -37,6 +37,7 @@ def replay(shell: CapturingShell, text: str, directory: Path) -> str:
                 output = output.replace(node, "a.node:4001".ljust(len(node)))
             output = output.replace("a.node:4001    /", "a.node:4001/")
             output = re.sub(r"in \d+\.\d s \([\d,]+ rows", "in 0.0 s (0 rows", output)
+            output = re.sub(r"iB in \d+\.\d s", "iB in 0.0 s", output)
             lines.extend(line.rstrip() for line in output.splitlines())
             typed.clear()
 

@@ -33,7 +33,7 @@ from raftsql.session.metrics import shortened
 from raftsql.util.clock import format_time
 from raftsql.util.threads import DaemonThreads
 from raftsql_proto import admin_pb2
-from raftsql_shell import statistics
+from raftsql_shell import reports, statistics
 from raftsql_shell.messages import to_dict
 from raftsql_shell.output import CommandError
 
@@ -119,8 +119,8 @@ def _report(report: Any, items: str) -> Response:
 
 async def compact(request: ConsoleRequest) -> Response:
     response = await _call(request, "Compact", admin_pb2.CompactRequest())
-    text = f"the log is compacted up to entry {response.compacted_index}"
-    request.console.monitor.record("compact", f"{text} (requested from the console)")
+    text = reports.describe_compaction(response.compacted_index)
+    request.console.monitor.record("snapshot", f"{text} (requested from the console)")
     return JsonResponse({"text": text})
 
 
@@ -128,11 +128,11 @@ async def verify(request: ConsoleRequest) -> Response:
     """Check that all nodes have the same data."""
     report = await _call(request, "Verify", admin_pb2.VerifyRequest())
     if not report.equal:
-        text = f"the nodes DIFFER at index {report.index}"
+        text = f"the nodes DIFFER at entry {report.index}"
     elif not report.complete:
         text = "the nodes that responded are equal, but some nodes could not be checked"
     else:
-        text = f"all nodes are equal at index {report.index}"
+        text = f"all nodes are equal at entry {report.index}"
     return JsonResponse({"text": text})
 
 

@@ -20,10 +20,11 @@ from raftsql_shell.members import (
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import (
     NO_LEADER,
+    checksum_lines,
     describe_compaction,
     describe_holder,
-    differences,
     only_main,
+    verdict,
 )
 
 if TYPE_CHECKING:
@@ -225,17 +226,10 @@ def verify(shell: Shell) -> None:
     differ or if a node does not respond.
     """
     report = shell.client.admin.verify()
-    rows = [(n["node_id"], n["address"], n["checksum"], n["problem"]) for n in report["nodes"]]
-    shell.table(("node", "address", "checksum", "problem"), rows, blank=True)
-    for difference in differences(report):
-        shell.note(difference)
-    if not report["equal"]:
-        raise CommandError(f"the nodes DIFFER at index {report['index']}")
-    if not report["complete"]:
-        raise CommandError(
-            "the nodes that responded are equal, but some nodes could not be checked"
-        )
-    shell.note(f"all nodes are equal at index {report['index']}")
+    shell.text("\n".join(checksum_lines(report)))
+    if not (report["equal"] and report["complete"]):
+        raise CommandError(verdict(report))
+    shell.note(verdict(report))
     _note_left_out(shell, "`raftsql verify` covers all")
 
 

@@ -21,6 +21,7 @@ from raftsql_shell.output import (
     pager_command,
     pluralize,
 )
+from raftsql_shell.reports import DATABASE_COLUMNS, database_row, describe_backup, describe_restore
 
 if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
@@ -71,11 +72,8 @@ def databases(shell: Shell) -> None:
         raise CommandError(
             f"only an admin of main can list the databases; the current database is {current}"
         ) from error
-    rows = [
-        ("*" * (d["name"] == current), d["name"], d["leader"], d["size_bytes"], d["problem"])
-        for d in listed
-    ]
-    shell.table(("", "name", "leader", "bytes", "problem"), rows, blank=True)
+    rows = [("*" * (each["name"] == current), *database_row(each)) for each in listed]
+    shell.table(("", *DATABASE_COLUMNS), rows, blank=True)
 
 
 def _require_no_transaction(shell: Shell) -> None:
@@ -365,8 +363,10 @@ def backup_(shell: Shell, file: str, force: str = "") -> None:
     from raftsql_shell import backup
 
     path = expand_path(file)
+    started = time.monotonic()
     result = backup.backup(shell.client.admin, path, force=bool(force))
-    shell.note(f"backed up to {path} (index {result.index}, {result.size_bytes:,} bytes)")
+    seconds = time.monotonic() - started
+    shell.note(describe_backup(str(path), result.index, result.size_bytes, seconds))
     if others := shell.client.admin.other_databases():
         shell.note(backup.left_out_note("backup", others))
 
@@ -388,8 +388,9 @@ def restore_(shell: Shell, file: str, *flags: str) -> None:
     if "--yes" not in flags:
         restore.ask(f"the whole database {admin.database}", interactive=shell.interactive)
     others = admin.other_databases()
+    started = time.monotonic()
     index = restore.upload(admin, path).index
-    shell.note(f"restored {path} into {admin.database} at index {index}")
+    shell.note(describe_restore(str(path), index, path.stat().st_size, time.monotonic() - started))
     if others:
         shell.note(backup.left_out_note("restore", others))
 

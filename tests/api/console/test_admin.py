@@ -63,7 +63,7 @@ async def test_actions_report_results_and_errors(tmp_path: Path) -> None:
         large_id = await browser.post("/api/actions/unlock", {"id": 1 << 32})
         assert "already finished" in large_id.json["text"]
         events = (await browser.get("/api/timeline")).json["events"]
-        assert any(event["kind"] == "compact" for event in events)
+        assert any(event["kind"] == "snapshot" for event in events)
         assert any(
             event["kind"] == "election" and "is the leader" in event["text"] for event in events
         )

@@ -145,7 +145,7 @@ def test_verify_and_compact_actions(browser: Browser, nodes: Consoles) -> None:
     page.see("all nodes are equal", "#notices")
     page.click("[data-action=Compact]")
     page.button("Compact the log")
-    page.see("log is compacted", "#notices")
+    page.see("compacted", "#notices")
 
 
 @pytest.mark.nightly
