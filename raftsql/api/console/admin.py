@@ -23,6 +23,7 @@ from raftsql.api.common.messages import (
     while_connected,
 )
 from raftsql.api.console.logins import Login
+from raftsql.api.console.schema import SCHEMA_QUERIES
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.status import printable_line
 from raftsql.auth.authenticator import CallRejected
@@ -30,6 +31,7 @@ from raftsql.backup.archive import ArchiveError, LoggedWrite, newest_writes
 from raftsql.backup.archiver import Archiver
 from raftsql.backup.encryption import IdentityRequired
 from raftsql.session.metrics import shortened
+from raftsql.sql.normalize import normalize
 from raftsql.util.clock import format_time
 from raftsql.util.threads import DaemonThreads
 from raftsql_proto import admin_pb2
@@ -99,8 +101,13 @@ def _outcome(describe: Callable[[], str]) -> Response:
 
 
 async def statements(request: ConsoleRequest) -> Response:
-    """Return the statement statistics, with the same notes as `raftsql statements` prints."""
+    """Return the statement statistics, with the same notes as `raftsql statements` prints.
+
+    The queries with which the console lists the schema are left out, because no user can tune them.
+    """
     report = to_dict(await _call(request, "Statements", admin_pb2.StatementsRequest()))
+    own = {normalize(sql) for sql in SCHEMA_QUERIES}
+    report["statements"] = [each for each in report["statements"] if each["sql"] not in own]
     for statement in report["statements"]:
         statement["notes"] = list(statistics.notes(statement))
     return _report(report, "statements")

@@ -45,6 +45,7 @@ INDEXES: Final = (
     'SELECT i.name, i."unique" FROM sqlite_schema AS m, pragma_index_list(m.name) AS i'
     f" WHERE m.type = 'table' LIMIT {MAX_OBJECTS}"
 )
+SCHEMA_QUERIES: Final = (TABLES, OBJECTS, COLUMNS, COLUMNS_OF_TABLES, COLUMNS_OF_ONE, INDEXES)
 
 
 async def schema(request: ConsoleRequest) -> Response:

@@ -94,6 +94,18 @@ async def test_only_admins_see_details_of_write_lock_holder(tmp_path: Path) -> N
         assert "administrator" in end["error"]["message"]
 
 
+@pytest.mark.slow
+async def test_statements_leave_out_schema_queries(tmp_path: Path) -> None:
+    async with served(tmp_path) as node:
+        await node.add("root", role="admin")
+        root = await node.browser("root")
+        await root.query("CREATE TABLE t(a)")
+        assert (await root.get("/api/schema")).status == 200
+        listed = str((await root.get("/api/statements")).json)
+        assert "CREATE TABLE" in listed
+        assert "SELECT" not in listed
+
+
 async def _lock_holder(browser: Browser) -> Any:
     """Return the write lock holder as reported on the browser's event stream."""
     stream = await browser.open("GET", "/api/events")
