@@ -3,7 +3,7 @@
 Every save runs in the journal thread, so that a sick disk never stops the event loop. Waking the
 event loop again costs more than a small save takes, so the event loop waits a moment for a small
 save. A leader with followers doesn't wait, because it must replicate the entries meanwhile.
-See docs/decisions/0012-event-loop.md.
+See docs/internals/runtime.md.
 """
 
 from __future__ import annotations

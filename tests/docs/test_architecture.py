@@ -1,4 +1,4 @@
-"""Checks that the functions mentioned in ARCHITECTURE.md exist."""
+"""Checks that the functions mentioned in ARCHITECTURE.md and docs/internals exist."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import cache
 from tests.docs.markdown import ROOT
 
 NAMED = re.compile(r"`(?P<home>\w+)\.(?P<name>[a-z_]\w+)`")
-SUFFIXES = {"md", "py", "toml", "yml"}
+SUFFIXES = {"md", "py", "toml", "txt", "yml"}
 
 
 @cache
@@ -29,7 +29,8 @@ def sources_by_name() -> dict[str, str]:
 def test_mentioned_functions_exist() -> None:
     named = [
         (match["home"], match["name"])
-        for match in NAMED.finditer((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8"))
+        for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/internals/*.md"))
+        for match in NAMED.finditer(page.read_text(encoding="utf-8"))
         if match["name"] not in SUFFIXES
     ]
     assert named
