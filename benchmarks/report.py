@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Container, Iterable, Sequence
-from functools import partial
 from pathlib import Path
 
 from benchmarks import plan
@@ -19,6 +18,7 @@ from benchmarks.difficult import events as difficult_events
 from benchmarks.results import (
     CONCURRENT,
     DELAYED,
+    ETCD,
     LOCAL,
     LOGIN,
     LOGIN_CONCURRENT,
@@ -149,28 +149,23 @@ def _rows(
 
 
 def summary(results: Results) -> str:
-    """Return the README's comparisons. They must include workloads in which raftsql loses."""
-    parts = []
-    if _cells(results, plan.orm_page().name):
-        parts += [
-            f"Median time of a Django page with {PAGE_QUERIES} queries, including Django's own "
-            "work, while another client writes:",
-            django_page(results),
-        ]
-    if rows := _rows(results, PATRONI_TITLES, LOOPBACK, plan.WITH_PATRONI):
-        parts += [
-            "Median pause of writes when the leader changes. Patroni manages PostgreSQL, with its "
-            "default or tightest timeouts:",
-            table(["Event", *plan.WITH_PATRONI], rows),
-        ]
-    if rows := _rows(results, DQLITE_TITLES, DELAYED, plan.WITH_DQLITE):
-        cores = results.runs[_runs(results, DQLITE_TITLES)[-1]]["Cores"]
-        parts += [
-            f"Throughput with three nodes and their clients on {cores} cores, and 1 ms added to "
-            "each round trip. dqlite is an old build, with a pure-Python client:",
-            table(["Workload", *plan.WITH_DQLITE], rows),
-        ]
-    return "\n\n".join(filter(None, [*parts, _rqlite_leads(results)])) or NOT_MEASURED
+    """Return the README's table. It must include workloads in which raftsql loses."""
+    rows = _rows(results, DQLITE_TITLES, DELAYED, (RAFTSQL, POSTGRESQL))
+    if not rows:
+        return NOT_MEASURED
+    if any(page := _latencies(results, plan.orm_page(), DELAYED)[:2]):
+        rows.append([f"Django page, {PAGE_QUERIES} queries (ms)", *page])
+    ours, _, tightest = plan.WITH_PATRONI
+    crash = {plan.CRASH: "Pause after a crash, on loopback (s)"}
+    rows += _rows(results, crash, LOOPBACK, (ours, tightest))
+    cores = results.runs[_runs(results, DQLITE_TITLES)[-1]]["Cores"]
+    parts = [
+        f"Three nodes and their clients shared {cores} cores, with 1 ms added to each round trip. "
+        "PostgreSQL failed over with Patroni's tightest timeouts.",
+        table(["Median", RAFTSQL, POSTGRESQL], rows),
+        _rqlite_leads(results),
+    ]
+    return "\n\n".join(filter(None, parts))
 
 
 def _rqlite_leads(results: Results) -> str:
@@ -297,26 +292,10 @@ def databases(results: Results) -> str:
     rows = []
     for name, title in titles.items():
         if cell := results.find(f"databases-{name}", LOOPBACK, RAFTSQL):
-            rows.append([f"{title} ({cell.unit})", *_statistics(cell)[:2]])
+            rows.append([f"{title} ({cell.unit})", _median_and_range(cell)])
     if cell := results.find("databases-cpu", LOOPBACK, RAFTSQL):
-        rows.append([f"Elections in all {plan.DATABASES} databases", str(cell.elections), ""])
-    return table(["Measurement", "Median", "Range"], rows)
-
-
-def isolation(results: Results) -> str:
-    titles = {
-        "none": "Is idle",
-        "migration": "Runs one long write",
-        "lock": "Holds its write lock",
-        "kill": "Has each of its processes killed",
-    }
-    rows = [
-        [title, _median(c), *map(number, (c.p50_ms, c.p99_ms, c.max_ms, c.failed_writes))]
-        for name, title in titles.items()
-        if (c := results.find(f"databases-{name}", LOOPBACK, RAFTSQL))
-    ]
-    header = ["The other database", "Writes/s", "p50 (ms)", "p99 (ms)", "Slowest (ms)", "Failed"]
-    return table(header, rows)
+        rows.append([f"Elections in all {plan.DATABASES} databases", str(cell.elections)])
+    return table(["Measurement", "Median (range)"], rows)
 
 
 def _provenance(results: Results, cells: Sequence[Cell]) -> str:
@@ -368,22 +347,18 @@ def migrations(results: Results) -> str:
 
 
 def disruptions(results: Results) -> str:
-    """Return everything that was measured in the events that compare systems on a shared disk."""
-    header = ["Event", "System", "Duration (s)", "Reads paused (s)", "Writes paused (s)"]
-    header += ["Writes slow until (s)", "Errors", "Lost transactions", "Elections"]
-    rows = []
-    for event in EVENTS:
-        for system in event.systems:
-            if (cell := results.find(event.scenario, LOOPBACK, system)) is None:
-                continue
-            if (seen := cell.disruption) is None or cell.error:
-                rows.append([event.title, system, "**failed**", *[""] * (len(header) - 3)])
-                continue
-            lost = seen.lost_transactions if system == RAFTSQL else None
-            times = seen.seconds, seen.read_pause, seen.write_pause, seen.slow_until
-            figures = map(number, (*times, seen.errors, lost, cell.elections))
-            rows.append([event.title, system, *figures])
-    return table(header, rows, labels=2)
+    """Return each system's longest pause in the events that compare them on a shared disk."""
+
+    def pause(cell: Cell | None) -> str:
+        if cell is None:
+            return ""
+        if (seen := cell.disruption) is None or cell.error:
+            return "**failed**"
+        return number(max(seen.read_pause, seen.write_pause))
+
+    systems = (RAFTSQL, RQLITE, ETCD)
+    titles = {event.scenario: event.title for event in EVENTS}
+    return table(["Event", *systems], _rows(results, titles, LOOPBACK, systems, pause))
 
 
 def difficult(results: Results) -> str:
@@ -425,24 +400,6 @@ def _range(cell: Cell) -> str:
     return f"{number(min(cell.values))} to {number(max(cell.values))}"
 
 
-def _statistics(cell: Cell) -> list[str]:
-    if cell.error:
-        return ["**failed**", "", "", ""]
-    return [number(cell.median), _range(cell), number(cell.p50_ms), number(cell.p99_ms)]
-
-
-def scaling(results: Results, dimension: str) -> str:
-    rows = [
-        [same_workload[0].title, network, label, *_statistics(cell)]
-        for same_workload in zip(*SCALING[dimension].values(), strict=True)
-        for network in NETWORKS
-        for label, scenario in zip(SCALING[dimension], same_workload, strict=True)
-        if (cell := results.find(scenario.name, network, RAFTSQL))
-    ]
-    header = ["Workload", "Network", dimension, "Median ops/s", "Range", "p50 (ms)", "p99 (ms)"]
-    return table(header, rows, labels=2)
-
-
 def _median_and_range(cell: Cell | None) -> str:
     if cell is None or cell.error:
         return _median(cell)
@@ -450,27 +407,19 @@ def _median_and_range(cell: Cell | None) -> str:
     return f"{_median(cell)} ({_range(cell)}){retried}"
 
 
-def _latency(cell: Cell | None) -> str:
-    return "" if cell is None else " / ".join(filter(None, map(number, (cell.p50_ms, cell.p99_ms))))
-
-
 def details(results: Results) -> str:
-    sections = []
-    for scenario, title in TITLES.items():
-        if cells := _cells(results, scenario):
-            header = ["System"]
-            rows = {cell.system: [cell.system] for cell in cells}
-            has_latency = scenario not in FAILOVERS
-            for network in dict.fromkeys(cell.network for cell in cells):
-                header += [f"{network}: {cells[0].unit}", *["p50 / p99 (ms)"] * has_latency]
-                for system, row in rows.items():
-                    cell = results.find(scenario, network, system)
-                    row += [_median_and_range(cell), *[_latency(cell)] * has_latency]
-            sections.append(f"### {title}\n\n{table(header, rows.values())}")
+    """Return the medians on the delayed network, and every measurement that failed."""
+    systems = (RAFTSQL, RQLITE, RQLITE_RAW, ETCD, POSTGRESQL)
+    titles = {
+        scenario: f"{title} ({cells[0].unit})"
+        for scenario, title in TITLES.items()
+        if (cells := _cells(results, scenario)) and any(c.system == RAFTSQL for c in cells)
+    }
+    sections = [table(["Workload", *systems], _rows(results, titles, DELAYED, systems))]
     if errors := [cell for cell in results.cells if cell.error]:
         lines = (f"- `{c.scenario}`, {c.network}, {c.system}: ``{c.error} ``" for c in errors)
         sections.append("### Failures\n\n" + "\n".join(lines))
-    return "\n\n".join(sections) or NOT_MEASURED
+    return "\n\n".join(sections)
 
 
 def runs(results: Results) -> str:
@@ -501,17 +450,17 @@ def charted(results: Results) -> dict[str, str]:
     if any(cell.scenario in TITLES for cell in results.cells):
         charts["comparison"] = "The median and range of each system in each workload"
     for name, dimension in SCALING_NAMES.items():
-        if scaling(results, dimension) != NOT_MEASURED:
+        scenarios = (each for group in SCALING[dimension].values() for each in group)
+        if any(_cells(results, scenario.name) for scenario in scenarios):
             charts[name] = f"Operations per second by {dimension.lower()}"
     return charts
 
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, transactions, large, details, runs)},
-    **{f.__name__: f for f in (databases, isolation, difficult, patroni, dqlite)},
+    **{f.__name__: f for f in (databases, difficult, patroni, dqlite)},
     **{f.__name__: f for f in (availability, exceptions, migrations, disruptions)},
     **{f.__name__: f for f in (django_page, statement_classes, read_capacity)},
-    **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 
 

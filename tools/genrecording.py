@@ -21,8 +21,8 @@ import pyte
 ROOT = Path(__file__).parent.parent
 OUTPUT = ROOT / "docs/images/failover.svg"
 COMMAND = "python -m examples.failover"
-COLUMNS, LINES = 48, 10
-"""The terminal size, which is small so that the text is legible on a phone."""
+COLUMNS, LINES = 56, 9
+"""The terminal size, which just fits the output, so that the text is legible on a phone."""
 START_SECONDS = 0.5
 END_SECONDS = 5.0
 """The time for which the final screen is shown before the animation restarts."""

@@ -74,7 +74,7 @@ def test_summary_compares_each_system_with_raftsql_in_the_same_run() -> None:
         ]
     )
     *_, last_row, _, sentence = report.summary(results).splitlines()
-    assert last_row.endswith("| 200 | 300 | failed |")
+    assert last_row.endswith("| 200 | failed |")
     assert re.findall(r"yesterday|today|\d{3}", sentence) == ["yesterday", "170", "130"]
 
 

@@ -94,7 +94,7 @@ class Machines:
         )
         session.environment["RAFTSQL_ARCHIVE_KEY_FILE"] = write_key_file(session.directory)
         url = session.to_actual("raftsql://10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001/")
-        session.environment |= {"RAFTSQL_URL": url, "PRODUCTION": url}
+        session.environment["RAFTSQL_URL"] = url
         session.hooks |= {
             "raftsql serve --data-dir /var/lib/raftsql/data": self.serve,
             "systemctl restart": self.restart,

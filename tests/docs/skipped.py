@@ -27,7 +27,6 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     (f"{OPERATIONS}/security.md", "groupadd "): "needs root",
     (f"{OPERATIONS}/backup.md", "(umask 077"): "the test's nodes already have an archive key",
     (f"{OPERATIONS}/encryption.md", "age"): "age is not a dependency; covered by tests/operations",
-    (f"{OPERATIONS}/encryption.md", "cryptsetup "): "needs root and a block device",
     (f"{OPERATIONS}/certificates.md", "scp "): "needs a server",
     (f"{OPERATIONS}/containers.md", ""): "needs Docker; see deploy/smoke-test.sh",
     (f"{OPERATIONS}/kubernetes.md", ""): "needs Kubernetes; see deploy/helm/acceptance.py",
