@@ -64,6 +64,11 @@ _DATE: Final = re.compile(
     re.ASCII,
 )
 
+_DJANGO_DATE: Final = re.compile(
+    r"\d{4}-\d\d-\d\d(?: (?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d(?:\.\d{6})?)?", re.ASCII
+)
+"""The form in which Django stores dates. `fromisoformat` reads it alike in all Python versions."""
+
 _TIME: Final = re.compile(r"\s*(\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d+))?)?\s*", re.ASCII)
 
 _SHIFTED_ZONE: Final = re.compile(r"(.*?)([-+])(\d\d?)(?::?(\d\d))?", re.ASCII)
@@ -122,7 +127,9 @@ class FunctionHost:
     """Registers the functions that raftsql adds to SQLite, and owns their random number generator.
 
     SQLite counts a function call as a single instruction, however long the call takes. Each
-    function therefore calls the connection's progress handler before doing any work.
+    function therefore calls the connection's progress handler before doing any work. The date
+    functions of a read worker don't, because its handler's system call costs as much as they do.
+    The node kills a worker that is slow to stop.
     """
 
     def __init__(
@@ -180,6 +187,8 @@ class FunctionHost:
     def _wrap(self, name: str) -> Callable[..., Any]:
         function: Callable[..., Any] = getattr(self._functions, name)
         is_date = name.startswith("django_")
+        if is_date and self._in_worker:
+            return function
 
         def call(*arguments: apsw.SQLiteValue) -> Any:
             self._check_progress()
@@ -420,7 +429,7 @@ class Functions:
     def _in_zone(self, when: Value, zone: Value, stored: Value) -> datetime | None:
         """Parse a timestamp in the time zone `stored`, and convert it to `zone`."""
         parsed = _datetime_of(when)
-        if parsed is None or (zone is None and stored is None):
+        if parsed is None or (zone == stored and stored in (None, "UTC")):
             return parsed
         origin = _name_of(stored or "UTC")
         target = _name_of(zone or origin)
@@ -434,8 +443,8 @@ class Functions:
                 by = timedelta(hours=int(shift[3]), minutes=int(shift[4] or 0))
                 parsed += by if shift[2] == "+" else -by
                 target = shift[1] or origin
-            aware = parsed.replace(tzinfo=_zone(origin))
-            return aware.astimezone(_zone(target)).replace(tzinfo=None)
+            aware = datetime.combine(parsed, parsed.time(), _zone(origin))  # `replace` is slow.
+            return aware.astimezone(_zone(target))
         except OverflowError:
             raise _error(
                 f"date out of range: {parsed} in {target[:100]} (the year must be 1 to 9999)"
@@ -578,6 +587,11 @@ def _parsed(pattern: re.Pattern[str], build: Callable[..., T], value: Value) -> 
 
 
 def _datetime_of(value: Value) -> datetime | None:
+    if isinstance(value, str) and _DJANGO_DATE.fullmatch(value):
+        try:
+            return datetime.fromisoformat(value)
+        except ValueError:
+            return None
     return _parsed(_DATE, datetime, value)
 
 
