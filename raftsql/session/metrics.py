@@ -162,19 +162,22 @@ class RequestMetrics:
         table = self.statements
         for kind, _, outcome, request, response, queued_ms, _, _, _ in group:
             if type(request) is Read:
-                row = table[request.sql]
+                sql = request.sql
             elif type(request) is Write and request.statement is not None:
-                row = table[request.statement.sql]
+                sql = request.statement.sql
             elif type(request) is TransactionRequest and len(request.statements) == 1:
-                row = table[request.statements[0].sql]
+                sql = request.statements[0].sql
             elif request is None or (type(request) is Write and request.kind is _RETRY):
                 continue
             else:
-                row = table[sql_of(request)]
+                sql = sql_of(request)
+            row = table[sql]
             row.used = now
             row.seconds += seconds
             if seconds > row.max_seconds:
                 row.max_seconds = seconds
+                if sql != row.example:
+                    table.set_example(row, sql)
             if kind is not _PAGE:
                 row.calls += 1
                 if isinstance(request, Read):

@@ -46,8 +46,9 @@ class StatementRow:
 
     sql: str
     example: str
-    """The exact text of one statement, from which to find the query plan, or "" if that text is
-    too long. It contains literals, so it must never leave the node."""
+    """The exact text of the slowest call that fits, or "", from which to find the query plan. The
+    calls' plans can differ, because a literal can select a partial index. The text contains such
+    literals, so it must never leave the node."""
     calls: int = 0
     rows: int = 0
     errors: int = 0
@@ -87,6 +88,13 @@ class StatementTable(dict[str, StatementRow]):
     def reset(self) -> None:
         self._keep({})
         self.since_ms = wall_ms()
+
+    def set_example(self, row: StatementRow, sql: str) -> None:
+        """Replace a row's example, unless that would exceed a limit."""
+        row_bytes = self._row_bytes + getsizeof(sql) - getsizeof(row.example)
+        if len(sql) <= MAX_TEXT_CHARACTERS and row_bytes <= MAX_ROW_BYTES:
+            row.example = sql
+            self._row_bytes = row_bytes
 
     def __missing__(self, sql: str) -> StatementRow:
         if self.work >= MAX_WORK:

@@ -141,13 +141,14 @@ def hide_quoted_strings(normalized: str, names: Container[str]) -> str:
 def with_null_parameters(sql: str) -> str:
     """Replace the parameters of a statement with NULL, so that EXPLAIN needs no values.
 
+    Like a parameter under the write lock, `+NULL` doesn't match a NULL in an index's definition.
     BLOB literals are replaced too, because EXPLAIN returns them as text, which may be invalid.
     """
     result = ""
     end = 0
     for kind, key, start, token_end in iter_tokens(sql):
         if kind in (TokenKind.VARIABLE, TokenKind.BLOB):
-            result += f"{sql[end:start]} NULL "
+            result += f"{sql[end:start]} +NULL "
         elif (kind, key) == (WORD, "VALUES"):  # The token may include rows.
             rows = start + len(key)
             result += sql[end:rows] + with_null_parameters(sql[rows:token_end])

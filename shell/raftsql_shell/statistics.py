@@ -99,7 +99,7 @@ def notes(statement: StatementStatistics) -> Iterator[str]:
     if statement["scans"]:
         yield f"scans all of {', '.join(statement['scans'])}"
     if tables := statement["unanalyzed_tables"]:
-        yield f"no statistics for {', '.join(tables)}: ANALYZE may help"
+        yield f"no current statistics for {', '.join(tables)}: ANALYZE may help"
     calls = statement["slow_path_calls"]
     if calls > statement["calls"] / 10:  # Any statement takes the slow path occasionally.
         yield f"slow path in {pluralize(calls, 'call')}: {statement['slow_path_reason']}"

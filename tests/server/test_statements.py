@@ -90,7 +90,39 @@ def test_names_tables_of_slow_query_until_they_are_analyzed(nodes: AdminCluster)
         connection.execute("ANALYZE")
         assert unanalyzed() == []
         connection.executescript("DELETE FROM sqlite_stat1 WHERE tbl = 'viewed'")
-        assert "no statistics for viewed:" in nodes.run("statements").out
+        assert "statistics for viewed:" in nodes.run("statements").out
+
+
+def test_names_table_that_has_grown_tenfold_since_analyze(nodes: AdminCluster) -> None:
+    select = "SELECT sum(a.i * b.i) FROM t AS a, t AS b"
+    with closing(nodes.connect()) as connection:
+        connection.executescript(f"""
+            CREATE TABLE t AS {ENDLESS} SELECT i FROM n LIMIT 100;
+            CREATE INDEX few ON t(i) WHERE i < 3;
+            ANALYZE t;
+            {ENDLESS} INSERT INTO t SELECT i FROM n LIMIT 899""")
+        connection.execute(select)
+        assert statements(nodes)[select]["unanalyzed_tables"] == []
+        connection.execute("INSERT INTO t VALUES (0)")
+        connection.execute(select)
+        assert statements(nodes)[select]["unanalyzed_tables"] == ["t"]
+
+
+def test_marks_scan_only_if_writer_misses_partial_index(nodes: AdminCluster) -> None:
+    def scans(condition: str, *values: Any) -> Any:
+        assert nodes.run("statements", "--reset").code == 0
+        connection.execute("BEGIN")
+        connection.execute(f"SELECT * FROM job WHERE {condition} ORDER BY rank FOR UPDATE", values)
+        connection.execute("COMMIT")
+        return next(s["scans"] for sql, s in statements(nodes).items() if "job" in sql)
+
+    with closing(nodes.connect()) as connection:
+        connection.executescript("""
+            CREATE TABLE job(state, worker, rank);
+            CREATE INDEX waiting ON job(rank) WHERE state = 'new';
+            CREATE INDEX unclaimed ON job(rank) WHERE worker IS NULL""")
+        assert scans("state = ?", "new") == scans("worker IS ?", None) == ["job"]
+        assert scans("state = 'new'") == []
 
 
 @pytest.mark.parametrize("verb", ["", "INSERT INTO t"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
+from time import perf_counter
 
 import pytest
 
@@ -47,6 +48,18 @@ def test_counts_calls_rows_and_errors(harness: StreamHarness) -> None:
 def test_counts_changed_rows(harness: StreamHarness, rows: int) -> None:
     harness.execute("INSERT INTO s SELECT value FROM json_each(?)", str(list(range(rows))))
     assert row_of(harness, "INSERT INTO s SELECT value FROM json_each(?)").rows == rows
+
+
+def test_keeps_text_of_slowest_call(
+    harness: StreamHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for hours in (1, 3, 2):
+        with monkeypatch.context() as patch:
+            end = perf_counter() + 3600 * hours
+            patch.setattr("raftsql.session.metrics.perf_counter", lambda end=end: end)
+            harness.execute(f"SELECT {hours}")
+            row = row_of(harness, "SELECT ?")
+    assert row.example == "SELECT 3"
 
 
 def test_later_pages_add_rows_but_no_calls(harness: StreamHarness) -> None:

@@ -60,5 +60,6 @@ def test_hides_double_quoted_strings_but_not_names() -> None:
 def test_replaces_only_parameters_with_null() -> None:
     sql = "SELECT ?, :a, '?', 1 FROM (VALUES (?, '?'))"
     assert (
-        with_null_parameters(sql).replace(" ", "") == "SELECTNULL,NULL,'?',1FROM(VALUES(NULL,'?'))"
+        with_null_parameters(sql).replace(" ", "")
+        == "SELECT+NULL,+NULL,'?',1FROM(VALUES(+NULL,'?'))"
     )

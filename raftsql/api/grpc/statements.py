@@ -30,11 +30,17 @@ MAX_ACTIVITIES: Final = 200
 PLAN_SECONDS: Final = 3.0
 """Time limit for finding the query plans of one report, most expensive statements first."""
 
+COUNT_SECONDS: Final = 2.0
+"""Time limit for then comparing the slow statements' tables with their statistics."""
+
 QUERY_SECONDS: Final = 1.0
 """Time limit for each of a report's queries."""
 
 SLOW_MS: Final = 5
 """The mean time in milliseconds from which a statement's missing statistics are worth reporting."""
+
+OUTDATED_GROWTH: Final = 10
+"""The factor by which a table must have grown since ANALYZE for its statistics to be outdated."""
 
 _NAMES_SQL: Final = """
     SELECT json_group_array(name) FROM (
@@ -45,6 +51,13 @@ _NAMES_SQL: Final = """
 
 _BTREES_SQL: Final = """
     SELECT rootpage, tbl_name FROM sqlite_schema WHERE rootpage AND tbl_name NOT GLOB 'sqlite_*'"""
+
+_PARTIAL_INDEXES_SQL: Final = """
+    SELECT i.name FROM sqlite_schema AS t, pragma_index_list(t.name) AS i
+    WHERE t.type = 'table' AND i.partial"""
+
+_ANALYZED_ROWS_SQL: Final = "SELECT tbl, max(CAST(stat AS INTEGER)) FROM sqlite_stat1 GROUP BY tbl"
+"""`stat` starts with the number of rows, which is smaller for a partial index."""
 
 _OPENS_BTREE: Final = frozenset({"OpenRead", "OpenWrite", "ReopenIdx"})
 """The opcodes whose second operand is the root page of a table or an index."""
@@ -84,17 +97,22 @@ class Reporter:
         rows = sorted(table.rows.values(), key=attrgetter("seconds"), reverse=True)
         names = await self._names()
         deadline = monotonic() + PLAN_SECONDS
-        unanalyzed = await self._unanalyzed_btrees() if any(map(_is_slow, rows)) else {}
+        partial_indexes = {name for (name,) in await self._query(_PARTIAL_INDEXES_SQL)}
+        statements = []
+        slow = []
         for row in rows:
             statement = _statistics(row, printable_line(hide_quoted_strings(row.sql, names)))
+            statements.append(statement)
             if row.example and _HAS_PLAN.match(row.sql) and monotonic() < deadline:
                 sql = with_null_parameters(row.example)
-                plan = await self._query(f"EXPLAIN QUERY PLAN {sql}")
-                statement.scans.extend(scanned_tables([step[-1] for step in plan]))
-                if unanalyzed and _is_slow(row):
-                    statement.unanalyzed_tables.extend(await self._used_tables(sql, unanalyzed))
-            response.statements.append(statement)
+                plan = [step[-1] for step in await self._query(f"EXPLAIN QUERY PLAN {sql}")]
+                statement.scans.extend(scanned_tables(plan, partial_indexes))
+                if _is_slow(row):
+                    slow.append((sql, statement))
             await asyncio.sleep(0)
+        if slow:
+            await self._add_unanalyzed_tables(slow)
+        response.statements.extend(statements)
         return response
 
     async def activities(self, activities: Iterable[Activity]) -> list[admin_pb2.ClientActivity]:
@@ -126,25 +144,36 @@ class Reporter:
         rows = await self._query(_NAMES_SQL)
         return set(map(ascii_upper, msgspec.json.decode(rows[0][0]))) if rows else set()
 
-    async def _unanalyzed_btrees(self) -> dict[int, str]:
-        """Return the tables without statistics, by their root pages and those of their indexes."""
-        statistics = await self._query("SELECT DISTINCT tbl FROM sqlite_stat1")
-        analyzed = {table for (table,) in statistics}
-        btrees = await self._query(_BTREES_SQL)
-        return {page: table for page, table in btrees if table not in analyzed}
+    async def _add_unanalyzed_tables(
+        self, statements: list[tuple[str, admin_pb2.StatementStatistics]]
+    ) -> None:
+        """Name the tables of each statement whose statistics are missing or outdated."""
+        deadline = monotonic() + COUNT_SECONDS
+        btrees = dict(await self._query(_BTREES_SQL))
+        analyzed_rows = dict(await self._query(_ANALYZED_ROWS_SQL))
+        has_grown: dict[str, bool] = {}
+        for sql, statement in statements:
+            if monotonic() >= deadline:
+                return
+            for table in await self._used_tables(sql, btrees):
+                if table not in has_grown and monotonic() < deadline:
+                    has_grown[table] = await self._has_grown(table, analyzed_rows.get(table) or 0)
+                if has_grown.get(table):
+                    statement.unanalyzed_tables.append(printable_line(table))
 
     async def _used_tables(self, sql: str, btrees: dict[int, str]) -> list[str]:
-        """Return the tables in `btrees` that a statement uses, except those that are empty.
+        """Return a statement's tables, given the table of each root page.
 
-        ANALYZE skips empty tables. The bytecode is needed because a query plan shows only aliases.
+        The bytecode is needed because a query plan shows only aliases.
         """
         program = await self._query(f"EXPLAIN {sql}")
         pages = {page for _, opcode, _, page, *_ in program if opcode in _OPENS_BTREE}
-        return [
-            printable_line(table)
-            for table in sorted({btrees[page] for page in pages if page in btrees})
-            if await self._query(f"SELECT 1 FROM {quoted(table)} LIMIT 1")
-        ]
+        return sorted({btrees[page] for page in pages if page in btrees})
+
+    async def _has_grown(self, table: str, analyzed_rows: int) -> bool:
+        """Return whether a table has outgrown its statistics. Without any, one row is enough."""
+        offset = max(0, OUTDATED_GROWTH * analyzed_rows - 1)
+        return bool(await self._query(f"SELECT 1 FROM {quoted(table)} LIMIT 1 OFFSET {offset}"))
 
     async def _query(self, sql: str) -> list[list[Any]]:
         """Return a query's rows, or no rows if it fails, for example after a DROP TABLE."""
@@ -176,11 +205,17 @@ def _statistics(row: StatementRow, sql: str) -> admin_pb2.StatementStatistics:
     )
 
 
-def scanned_tables(plan: list[str]) -> list[str]:
+def scanned_tables(plan: list[str], partial_indexes: set[str]) -> list[str]:
     """Return the tables that a query plan reads completely, by their names or aliases."""
     subqueries = {match[1] for step in plan if (match := _SUBQUERY.fullmatch(step))}
-    scanned = {match[1] or match[2] for step in plan if (match := _SCAN.fullmatch(step))}
+    steps = (step for step in plan if _index_of(step) not in partial_indexes)
+    scanned = {match[1] or match[2] for step in steps if (match := _SCAN.fullmatch(step))}
     return sorted(map(printable_line, scanned - subqueries))
+
+
+def _index_of(step: str) -> str:
+    """Return the name of the index that a step scans, or "" if it has none."""
+    return step.partition(" INDEX ")[2].removesuffix(" LEFT-JOIN")
 
 
 def summed(
