@@ -12,7 +12,7 @@ import pytest
 
 pytest.importorskip("django")
 
-from raftsql_driver.django.long_lists import MAX_SHORT_LIST, pack_long_lists
+from raftsql_driver.django.compiler.long_lists import MAX_SHORT_LIST, pack_long_lists
 from raftsql_driver.sql import batches
 from tests.django.models import Account, Owner, create
 

@@ -4,7 +4,7 @@ This backend differs from the SQLite backend in how it connects and how it begin
 backend registers no Python functions, because the nodes implement Django's SQL functions
 themselves.
 
-`transactions` describes when a transaction begins.
+`transactions` describes when a transaction begins, and `compiler` how the queries differ.
 """
 
 from __future__ import annotations
@@ -23,9 +23,6 @@ from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.backends.sqlite3.operations import DatabaseOperations as SQLiteOperations
 from django.db.backends.utils import debug_transaction
-from django.db.models.fields.tuple_lookups import TupleIn
-from django.db.models.lookups import In
-from django.db.models.sql import compiler
 from django.db.utils import DatabaseErrorWrapper
 from django.utils.asyncio import async_unsafe
 from django.utils.dateparse import parse_date, parse_datetime, parse_time
@@ -35,9 +32,9 @@ from raftsql_common.frames import Begin, Consistency
 from raftsql_common.tokens import literal
 from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
 from raftsql_driver.django.barrier import current_block
+from raftsql_driver.django.compiler.long_lists import pack_long_lists
 from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
-from raftsql_driver.django.long_lists import pack_long_lists
 from raftsql_driver.django.schema.editor import DatabaseSchemaEditor
 from raftsql_driver.django.schema.introspection import DatabaseIntrospection
 from raftsql_driver.django.transactions import ManagedTransactions
@@ -178,29 +175,6 @@ class Cursor(Database.Cursor):
         return super().executemany(self.convert_query(query, param_names=names), rows)
 
 
-class SQLCompiler(compiler.SQLCompiler):
-    """The compiler for queries."""
-
-    query: Any
-
-    def compile(self, node: Any) -> Any:
-        """Compile the keys with which `prefetch_related()` follows a foreign key to an IN list.
-
-        Django treats them as tuples. Version 5.2 joins those with OR, which fails at 1,000 keys.
-        """
-        if isinstance(node, TupleIn) and len(node.lhs) == 1 and node.rhs_is_direct_value():
-            (column,) = node.lhs
-            node = In(column, [key for (key,) in node.rhs])
-        return super().compile(node)
-
-    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
-        """Compile `select_for_update()` outside a transaction to a plain read, as on SQLite."""
-        if self.query.select_for_update and self.connection.get_autocommit():
-            self.query = self.query.clone()
-            self.query.select_for_update = False
-        return super().as_sql(*args, **kwargs)
-
-
 def _loaded_values(obj: Any) -> list[Any]:
     """Return the values of an object's fields, without loading deferred ones."""
     return [vars(obj).get(field.attname) for field in obj._meta.concrete_fields]
@@ -209,8 +183,7 @@ def _loaded_values(obj: Any) -> list[Any]:
 class DatabaseOperations(SQLiteOperations):
     """Generates SQL for the nodes' SQLite version instead of the local sqlite3 module's."""
 
-    def compiler(self, compiler_name: str) -> Any:
-        return SQLCompiler if compiler_name == "SQLCompiler" else super().compiler(compiler_name)
+    compiler_module = "raftsql_driver.django.compiler"
 
     def bulk_batch_size(self, fields: Any, objs: Any) -> int:
         """Return the number of objects per statement for bulk operations and cascading deletes.
