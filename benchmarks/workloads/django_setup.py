@@ -6,13 +6,23 @@ from functools import cache
 from typing import Any
 
 import django
+from django.apps import AppConfig
 from django.conf import settings
 from django.db import connections
 from django.db.utils import ConnectionHandler
 
 from benchmarks.systems.base import Client
 
+
+class MarketConfig(AppConfig):
+    """A query can follow a foreign key backward only in an installed application."""
+
+    name = "benchmarks.workloads"
+    label = "market"
+
+
 settings.configure(
+    INSTALLED_APPS=[f"{__name__}.MarketConfig"],
     ROOT_URLCONF="benchmarks.workloads.orm.page",
     TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates"}],
     TIME_ZONE="UTC",

@@ -8,7 +8,7 @@ from itertools import cycle
 from random import Random
 
 from django.db import connection
-from django.db.models import Exists, OuterRef, Sum
+from django.db.models import Count, Exists, Max, Min, OuterRef, Sum
 from django.db.models.functions import TruncMonth
 from django.db.transaction import atomic
 
@@ -16,7 +16,7 @@ from benchmarks.systems.base import Client
 from benchmarks.workloads.base import Operation
 from benchmarks.workloads.django_setup import use_database
 from benchmarks.workloads.orm import QUERY_TEXTS, Market, StatementClass
-from benchmarks.workloads.orm.models import START, Item, Note, Person, Sale
+from benchmarks.workloads.orm.models import START, Item, Job, Note, Person, Sale
 
 
 def connect(client: Client, rng: Random, workload: StatementClass) -> Operation:
@@ -126,6 +126,22 @@ class DjangoStatements:
     def by_month(self) -> None:
         months = Sale.objects.filter(pk__lte=20_000).values(month=TruncMonth("placed"))
         list(months.annotate(Sum("amount")))
+
+    @atomic
+    def date_hierarchy(self) -> None:
+        """Run the two queries that this option adds to a list in the admin."""
+        Sale.objects.aggregate(Min("placed"), Max("placed"))
+        list(Sale.objects.datetimes("placed", "year"))
+
+    @atomic
+    def annotated_page(self) -> None:
+        list(Item.objects.select_related("owner").annotate(Count("sale")).order_by("-pk")[:20])
+
+    @atomic
+    def queue_poll(self) -> None:
+        """Find no waiting job, like an idle worker."""
+        waiting = Job.objects.filter(state="waiting").order_by("priority")
+        waiting.select_for_update(skip_locked=True).first()
 
     def reconnect(self) -> None:
         connection.close()

@@ -64,16 +64,27 @@ class Note(Row):
     written = models.DateTimeField(default=START)
 
 
+class Job(Row):
+    state = _text()
+    priority = models.IntegerField(default=0)
+
+    class Meta(Row.Meta):
+        indexes = (
+            models.Index(fields=["priority"], condition=models.Q(state="waiting"), name="waiting"),
+        )
+
+
 def create_data(client: Client, market: Market) -> None:
     """Create the tables as a migration would, and fill them."""
     with closing(use_database(client)) as database:
         with database.schema_editor() as editor:
-            for model in Person, Item, Sale, Note:
+            for model in Person, Item, Sale, Note, Job:
                 editor.create_model(model)
         is_postgresql = database.vendor == "postgresql"
         time = f"{START.timestamp():.0f} + i * 600"
         _fill(Person, market.people)
         _fill(Note, NOTES)
+        _fill(Job, 5 * market.items, state="'finished'")
         _fill(Item, market.items, owner=f"i %% {market.people} + 1", price="i * 37 %% 1000")
         _fill(
             Sale,
