@@ -279,12 +279,13 @@ def convert(
 ) -> Values:
     """Apply the converters to a row, and the text factory to TEXT values that have no converter.
 
-    As in sqlite3, a converter is not called for NULL or an empty BLOB, and the result is None.
+    As in sqlite3, a converter is not called for NULL or an empty value, and the result is None.
     """
     converted = list(values)
     for number, converter in converters.items():
         value = values[number]
-        converted[number] = None if value is None or value == b"" else converter(as_bytes(value))
+        data = b"" if value is None else as_bytes(value)
+        converted[number] = converter(data) if data else None
     if text_factory is not str:
         for number, value in enumerate(values):
             if type(value) is str and number not in converters:

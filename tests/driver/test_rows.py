@@ -77,6 +77,7 @@ def test_converters_are_found_by_declared_type_and_by_alias() -> None:
     converted = rows.convert(("2024-02-29", timestamp.isoformat(" "), 5), both, str)
     assert converted == (timestamp.date(), timestamp, 5)
     assert rows.convert((None, b"", 6), both, str) == (None, None, 6)
+    assert rows.convert(("", "", ""), both, str) == (None, None, "")
     assert rows.describe(columns, None, conversion.PARSE_COLNAMES)[1][0] == "b"
 
 
