@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("sqlalchemy")
 
-from sqlalchemy import Engine, event, func, insert, select
+from sqlalchemy import Engine, event, func, insert, select, text
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import FlushError
@@ -147,3 +147,18 @@ def test_query_with_limit_is_compiled_once() -> None:
     authorizer.reset_mock()
     connection.execute(sql, (2, 5))
     authorizer.assert_not_called()
+
+
+def test_flush_with_many_calls_in_sql_defaults_is_split(engine: Engine) -> None:
+    class Invitation(Base):
+        __tablename__ = "invitation"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        token: Mapped[str] = mapped_column(default=text(" || ".join(["hex(randomblob(1))"] * 11)))
+
+    sent = create(engine, "CREATE TABLE invitation (id INTEGER PRIMARY KEY, token)")
+    invitations = [Invitation() for _ in range(1000)]
+    with Session(engine) as session:
+        session.add_all(invitations)
+        session.flush()
+        assert [each.id for each in invitations] == list(range(1, 1001))
+    assert len(sent) < 5

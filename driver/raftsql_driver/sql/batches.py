@@ -10,6 +10,10 @@ MAX_INSERT_PARAMETERS: Final = 10_000
 """Maximum number of parameters in an INSERT. The statement then stays short enough to get reserved
 rowids in a concurrent transaction."""
 
+MAX_INSERT_CALLS: Final = 10_000
+"""Approximate maximum number of function calls in an INSERT. This is half of the nodes' limit,
+which also counts triggers, and functions without parentheses such as CURRENT_TIMESTAMP."""
+
 MAX_INSERT_BYTES: Final = 1 << 20
 """Approximate maximum size of an INSERT's values, without its largest row. A round trip is
 negligible at this size, and the limits on a request and on a RETURNING result are far away."""

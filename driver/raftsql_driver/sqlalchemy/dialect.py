@@ -31,7 +31,7 @@ from raftsql_driver.errors import (
     TransactionTimeout,
     Unavailable,
 )
-from raftsql_driver.sql.batches import MAX_INSERT_PARAMETERS, rows_per_insert
+from raftsql_driver.sql.batches import MAX_INSERT_CALLS, MAX_INSERT_PARAMETERS, rows_per_insert
 from raftsql_driver.sqlalchemy.drop_table import must_keep_child_rows
 from raftsql_driver.sqlalchemy.migrations import (
     VERSION_COLUMN,
@@ -145,7 +145,8 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
         option = "insertmanyvalues_page_size"
         configured = self.execution_options.get(option, self.dialect.insertmanyvalues_page_size)
         rows = (row.values() if isinstance(row, dict) else row for row in self.parameters)
-        page_size = min(configured, rows_per_insert(rows))
+        calls = self.statement.count("(")  # Each row repeats the calls in its SQL defaults.
+        page_size = min(configured, rows_per_insert(rows), 1 + MAX_INSERT_CALLS // (1 + calls))
         self.execution_options = self.execution_options.union({option: page_size})
 
     def create_default_cursor(self) -> Any:
