@@ -56,13 +56,19 @@ ConsistencyLevel: TypeAlias = Literal["linearizable", "quorum", "session", "stal
 """
 
 IsolationLevel: TypeAlias = Literal[
-    "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE", "CONCURRENT"
+    "READ COMMITTED",
+    "SERIALIZABLE",
+    "SERIALIZABLE IMMEDIATE",
+    "CONCURRENT",
+    "",
+    "DEFERRED",
+    "IMMEDIATE",
+    "EXCLUSIVE",
 ]
 """The rule by which a connection begins transactions implicitly.
 
-- `""` (the default), `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` begin a transaction before the
-  first INSERT, UPDATE, DELETE or REPLACE, as in sqlite3. Earlier reads are not part of the
-  transaction.
+- `"READ COMMITTED"` begins a transaction before the first write or SELECT ... FOR UPDATE. Earlier
+  reads are not part of the transaction, so updates can be lost.
 - `"SERIALIZABLE"` begins a transaction before the first statement, including a read. The first
   write raises `SerializationFailure` if the rows that the transaction has read have changed.
 - `"SERIALIZABLE IMMEDIATE"` also acquires the write lock before the first statement, so the
@@ -70,15 +76,17 @@ IsolationLevel: TypeAlias = Literal[
 - `"CONCURRENT"` begins a concurrent transaction before the first statement. The transaction is
   serializable and holds no lock between statements. Any statement, or the commit, can raise
   `SerializationFailure`.
+
+The other values, including the default `""`, are sqlite3's spellings of `"READ COMMITTED"`.
 """
 
-TransactionMode: TypeAlias = Literal["DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT"]
-"""The mode of an explicit transaction.
+TransactionMode: TypeAlias = Literal[
+    "SERIALIZABLE", "SERIALIZABLE IMMEDIATE", "CONCURRENT", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"
+]
+"""The isolation level of a `transaction()` block, which is always serializable.
 
-- `"DEFERRED"` reads from a snapshot, and acquires the write lock at its first write.
-- `"IMMEDIATE"` acquires the write lock when the transaction begins.
-- `"EXCLUSIVE"` is the same as `"IMMEDIATE"`. Readers are never blocked.
-- `"CONCURRENT"` holds no lock between statements, and is checked for conflicts when it commits.
+The modes of SQLite's BEGIN are accepted too. `"DEFERRED"` means `"SERIALIZABLE"`, and `"IMMEDIATE"`
+and `"EXCLUSIVE"` mean `"SERIALIZABLE IMMEDIATE"`.
 """
 
 PORT: Final = 4001
@@ -375,7 +383,8 @@ def isolation_level(value: Any) -> IsolationLevel:
     if level not in _ISOLATION_LEVELS:
         raise InvalidValue(
             "isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE' as in"
-            f" sqlite3, or 'SERIALIZABLE', 'SERIALIZABLE IMMEDIATE' or 'CONCURRENT'; got {value!r}"
+            " sqlite3, or 'READ COMMITTED', 'SERIALIZABLE', 'SERIALIZABLE IMMEDIATE' or"
+            f" 'CONCURRENT'; got {value!r}"
         )
     return cast(IsolationLevel, level)
 

@@ -162,8 +162,8 @@ SCENARIOS: dict[tuple[str, str], Callable[[Target], None]] = {
     ("SQLAlchemy", '`isolation_level="SERIALIZABLE"`'): partial(
         sqlalchemy, isolation_level="SERIALIZABLE"
     ),
-    ("SQLAlchemy", '`isolation_level="IMMEDIATE"`'): partial(
-        sqlalchemy, isolation_level="IMMEDIATE"
+    ("SQLAlchemy", '`isolation_level="SERIALIZABLE IMMEDIATE"`'): partial(
+        sqlalchemy, isolation_level="SERIALIZABLE IMMEDIATE"
     ),
     ("SQLAlchemy", '`isolation_level="CONCURRENT"`'): partial(
         sqlalchemy, isolation_level="CONCURRENT"

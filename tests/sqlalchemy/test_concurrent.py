@@ -41,7 +41,7 @@ class Increment:
         self(session.connection())
 
     def assert_retried_with_write_lock(self) -> None:
-        assert self.levels == ["CONCURRENT", "IMMEDIATE"]
+        assert self.levels == ["CONCURRENT", "SERIALIZABLE IMMEDIATE"]
         with self.engine.connect() as connection:
             assert connection.scalar(READ) == 11
 

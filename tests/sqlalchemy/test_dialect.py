@@ -201,7 +201,7 @@ def test_isolation_levels_map_to_begin_modes(table: Engine) -> None:
         connection.execute(INSERT, {"b": "kept"})
         assert driver_connection(connection).autocommit
         connection.rollback()
-    with table.connect().execution_options(isolation_level="IMMEDIATE") as connection:
+    with table.connect().execution_options(isolation_level="SERIALIZABLE IMMEDIATE") as connection:
         assert driver_connection(connection).isolation_level == "SERIALIZABLE IMMEDIATE"
         connection.execute(INSERT, {"b": "gone"})
     assert rows(table) == ["kept"]
@@ -209,7 +209,9 @@ def test_isolation_levels_map_to_begin_modes(table: Engine) -> None:
         assert connection.get_isolation_level() == "READ COMMITTED"
 
 
-@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE", "IMMEDIATE", "AUTOCOMMIT"])
+@pytest.mark.parametrize(
+    "level", ["READ COMMITTED", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE", "AUTOCOMMIT"]
+)
 def test_nested_transactions_work_in_all_modes(table: Engine, level: str) -> None:
     with table.execution_options(isolation_level=level).connect() as connection:
         with connection.begin_nested():
@@ -283,10 +285,11 @@ def test_url_sets_default_isolation_level(engine: Engine) -> None:
     other.dispose()
 
 
-def test_rejects_unknown_isolation_level(engine: Engine) -> None:
+@pytest.mark.parametrize("level", ["READ UNCOMMITTED", "IMMEDIATE"])
+def test_rejects_unknown_isolation_level(engine: Engine, level: str) -> None:
     with (
-        pytest.raises(ArgumentError, match="SERIALIZABLE"),
-        engine.connect().execution_options(isolation_level="READ UNCOMMITTED"),
+        pytest.raises(ArgumentError, match="SERIALIZABLE IMMEDIATE"),
+        engine.connect().execution_options(isolation_level=level),
     ):
         pass
 

@@ -431,7 +431,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         See [`Connection.transaction()`][raftsql.Connection.transaction].
 
         Args:
-            mode: When to acquire the write lock. The default follows `isolation_level`.
+            mode: The block's isolation level. The default follows `isolation_level`.
 
         Returns:
             The context manager. Leaving its block can raise the same errors as `commit()`.

@@ -479,8 +479,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         To retry after a conflict, use [`run_transaction()`][raftsql.Connection.run_transaction].
 
         Args:
-            mode: When to acquire the write lock. The default follows `isolation_level`, and is
-                normally `"DEFERRED"`.
+            mode: The block's isolation level. The default follows `isolation_level`, and is at
+                least `"SERIALIZABLE"`.
 
         Returns:
             The context manager. Leaving its block can raise the same errors as `commit()`.

@@ -247,13 +247,7 @@ def driver_options(settings_dict: dict[str, Any]) -> dict[str, Any]:
         )
     login = {"user": settings_dict["USER"], "password": settings_dict["PASSWORD"]}
     options = {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
-    if is_read_committed(settings_dict):  # This is the driver's default, which has no name.
-        del options["isolation_level"]
     return {name: value for name, value in options.items() if name not in _BACKEND_OPTIONS}
-
-
-def is_read_committed(settings_dict: dict[str, Any]) -> bool:
-    return str(settings_dict["OPTIONS"].get("isolation_level")).upper() == "READ COMMITTED"
 
 
 class _ErrorWrapper(DatabaseErrorWrapper):
@@ -408,11 +402,9 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """The driver isolation level of the next transaction."""
         if self._isolation_level is not None:
             return self._isolation_level
-        if is_read_committed(self.settings_dict):
-            return ""
         self.ensure_connection()
         level = self.connection.configured_level
-        return level if level in SERIALIZABLE else "SERIALIZABLE"
+        return level if level in SERIALIZABLE or level == "READ COMMITTED" else "SERIALIZABLE"
 
     @contextmanager
     def isolated(self, level: IsolationLevel) -> Iterator[None]:

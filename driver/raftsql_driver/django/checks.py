@@ -9,7 +9,6 @@ from django.core import checks
 from django.db import connections
 from django.utils.module_loading import import_string
 
-from raftsql_driver.django.base import is_read_committed
 from raftsql_driver.django.retry import RetryMiddleware
 
 
@@ -20,7 +19,7 @@ def check_retry_middleware(**_: Any) -> list[Any]:
         for alias, database in connections.settings.items()
         if database["ENGINE"] == "raftsql.django"
         and database["ATOMIC_REQUESTS"]
-        and not is_read_committed(database)
+        and str(database["OPTIONS"].get("isolation_level")).upper() != "READ COMMITTED"
     ]
     if not aliases or any(map(_is_retry_middleware, settings.MIDDLEWARE)):
         return []

@@ -39,17 +39,9 @@ from raftsql_driver.sqlalchemy.migrations import (
     raise_timeouts_for_alembic,
     restore_timeouts,
 )
+from raftsql_driver.transactions.remote import SERIALIZABLE
 
-_ISOLATION_LEVELS: Final[dict[str, str | None]] = {
-    "READ COMMITTED": "",
-    "SERIALIZABLE": "SERIALIZABLE",
-    "IMMEDIATE": "SERIALIZABLE IMMEDIATE",
-    "CONCURRENT": "CONCURRENT",
-    "AUTOCOMMIT": None,
-}
-"""Maps SQLAlchemy's isolation levels to the driver's. IMMEDIATE and CONCURRENT are both
-serializable. An IMMEDIATE transaction acquires the write lock at its first statement, so it can't
-fail with a conflict. A CONCURRENT transaction holds no lock between statements."""
+_ISOLATION_LEVELS: Final = ("READ COMMITTED", *SERIALIZABLE, "AUTOCOMMIT")
 
 _SUBQUERY: Final = re.compile(r"\bSELECT\b", re.IGNORECASE)
 
@@ -234,13 +226,17 @@ class RaftsqlDialect(SQLiteDialect):
         return list(_ISOLATION_LEVELS)
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
-        dbapi_connection.isolation_level = _ISOLATION_LEVELS[level]
+        if level not in _ISOLATION_LEVELS:  # SQLAlchemy 1.4 leaves this check to the dialect.
+            raise exc.ArgumentError(
+                f"invalid isolation level: {level!r}; use one of {', '.join(_ISOLATION_LEVELS)}"
+            )
+        dbapi_connection.isolation_level = None if level == "AUTOCOMMIT" else level
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
-        mode = dbapi_connection.isolation_level
-        return next(
-            (name for name, level in _ISOLATION_LEVELS.items() if level == mode), "READ COMMITTED"
-        )
+        level = dbapi_connection.isolation_level
+        if level is None:
+            return "AUTOCOMMIT"
+        return level if level in SERIALIZABLE else "READ COMMITTED"
 
     def do_begin(self, dbapi_connection: Any) -> None:
         self.get_driver_connection(dbapi_connection)._set_managed(True)

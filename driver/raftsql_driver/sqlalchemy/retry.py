@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from raftsql_driver.connection.aio import retry_async
 from raftsql_driver.connection.blocking import retry
 from raftsql_driver.errors import SerializationFailure
+from raftsql_driver.transactions.remote import SERIALIZABLE
 from raftsql_driver.transactions.retries import MAX_RETRIES
 
 if TYPE_CHECKING:  # This import requires greenlet, which is optional in SQLAlchemy 2.1.
@@ -33,9 +34,9 @@ def _level(connection: Connection, has_conflicted: bool) -> str:
     acquires the write lock before its first statement, which rules out another one.
     """
     if has_conflicted:
-        return "IMMEDIATE"
+        return "SERIALIZABLE IMMEDIATE"
     configured: str = connection.get_isolation_level()
-    return configured if configured in ("CONCURRENT", "IMMEDIATE") else "SERIALIZABLE"
+    return configured if configured in SERIALIZABLE else "SERIALIZABLE"
 
 
 def _isolate_connection(connection: Connection, has_conflicted: bool) -> None:
@@ -67,8 +68,8 @@ def run_transaction(
     The transaction is committed if `work` returns, and rolled back if it raises. `work` may be
     called more than once, so it must not have side effects outside the database.
 
-    The first attempt uses the engine's isolation level if it is `CONCURRENT` or `IMMEDIATE`, and
-    `SERIALIZABLE` otherwise. After a conflict, a retry uses `IMMEDIATE`, which rules out another.
+    The first attempt uses the engine's isolation level if it is serializable, and `SERIALIZABLE`
+    otherwise. After a conflict, a retry uses `SERIALIZABLE IMMEDIATE`, which rules out another.
 
     Args:
         begin: An `Engine` or a `sessionmaker`.

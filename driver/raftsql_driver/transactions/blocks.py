@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Final, Generic, Protocol, TypeVar
 
+from raftsql_common.frames import Begin
 from raftsql_driver.conninfo import TransactionMode
 from raftsql_driver.errors import Error, ProgrammingError, public_name
 from raftsql_driver.sql.statements import statement_traits
@@ -24,6 +25,8 @@ class HasTransactions(Protocol):
 
 
 C = TypeVar("C", bound=HasTransactions)
+
+_MODES: Final = SERIALIZABLE | BEGINS
 
 _next_savepoint: Final = count(1).__next__
 
@@ -67,11 +70,11 @@ class TransactionBlock(Block[C]):
 
     def __init__(self, connection: C, mode: TransactionMode | None) -> None:
         super().__init__(connection)
-        self._begin = None if mode is None else BEGINS.get(mode.upper())
+        self._begin = None if mode is None else _MODES.get(mode.upper())
         if mode is not None and self._begin is None:
             raise ProgrammingError(
-                f"invalid transaction mode: {mode!r};"
-                " expected DEFERRED, IMMEDIATE, EXCLUSIVE or CONCURRENT"
+                f"invalid transaction mode: {mode!r}; a block is always serializable, so use"
+                " SERIALIZABLE, SERIALIZABLE IMMEDIATE or CONCURRENT"
             )
         self._name = ""
         """The savepoint's name, or an empty string if this block began the transaction."""
@@ -83,8 +86,7 @@ class TransactionBlock(Block[C]):
         if transactions.queue:
             yield from transactions.sync()
         if transactions.current is None:
-            levels = BEGINS | SERIALIZABLE
-            begin = self._begin or levels[transactions.isolation_level]
+            begin = self._begin or _MODES.get(transactions.isolation_level, Begin.DEFERRED)
             yield from transactions.begin(begin, deadline, is_block=True)
             return
         self._name = f"raftsql_{_next_savepoint()}"

@@ -42,6 +42,8 @@ Code written for sqlite3 compares `autocommit` with -1. Other code tests `autoco
 to decide whether a commit is needed.
 """
 
+_SQLITE3_LEVELS: Final = frozenset({"", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"})
+
 _WELL_FORMED: Final = re.compile(
     r'(SAVEPOINT|RELEASE( SAVEPOINT)?) (?P<quote>"?)(?!sqlite_)[a-z_]\w{0,98}(?P=quote)',
     re.ASCII | re.IGNORECASE,
@@ -102,10 +104,11 @@ class TransactionControl:
     def isolation_level(self) -> IsolationLevel:
         """The rule for beginning transactions.
 
-        If `autocommit` was explicitly set to False, reads are part of a transaction, as in sqlite3.
+        As in sqlite3, setting `autocommit` to False overrides sqlite3's own levels, and makes reads
+        part of a transaction.
         """
         level = self._isolation_level
-        if self._is_autocommit_explicit and not self.autocommit and level not in SERIALIZABLE:
+        if self._is_autocommit_explicit and not self.autocommit and level in _SQLITE3_LEVELS:
             return "SERIALIZABLE"
         return level
 
@@ -179,7 +182,11 @@ class TransactionControl:
         """
         if traits.locks:
             return Begin.IMMEDIATE
-        if traits.counts and (traits.keyword != "WITH" or self.is_managed):
+        if traits.counts and (
+            traits.keyword != "WITH"
+            or self.is_managed
+            or self.isolation_level not in _SQLITE3_LEVELS
+        ):
             return self.begin_for_write
         before_read = SERIALIZABLE.get(self.isolation_level)
         if before_read is None or (traits.reads and consistency >= Consistency.SESSION):

@@ -247,8 +247,21 @@ def test_transaction_blocks_nest_as_savepoints(server: FakeServer, table: Connec
     assert server.query("SELECT count(*) FROM t") == [(2,)]
 
 
+@pytest.mark.parametrize("autocommit", [None, False])
+def test_read_committed_begins_at_any_write(
+    server: FakeServer, table: Connection, autocommit: bool | None
+) -> None:
+    connection = connect(server.url, isolation_level="read committed", autocommit=autocommit)
+    assert connection.isolation_level == "READ COMMITTED"
+    connection.execute("SELECT * FROM t")
+    assert not connection.in_transaction
+    connection.execute("WITH unused AS (SELECT 1) DELETE FROM t")
+    assert connection.in_transaction
+    connection.close()
+
+
 def test_rejects_unknown_transaction_mode(table: Connection) -> None:
-    with pytest.raises(errors.ProgrammingError, match="DEFERRED"):
+    with pytest.raises(errors.ProgrammingError, match="SERIALIZABLE"):
         table.transaction("CHAOTIC")
 
 
