@@ -297,16 +297,14 @@ def test_rejects_unknown_isolation_level(engine: Engine, level: str) -> None:
 # Consistency.
 
 
-def test_read_with_explicit_consistency_does_not_begin_transaction(table: Engine) -> None:
-    table = table.execution_options(isolation_level="SERIALIZABLE")
-    with table.connect() as connection:
-        connection.execute(text("SELECT 1"), execution_options={"consistency": "stale"})
-        assert not driver_connection(connection).in_transaction
-        connection.execute(text("SELECT 1"))
-        assert driver_connection(connection).in_transaction
-    with table.execution_options(consistency="session").connect() as connection:
-        connection.execute(text("SELECT 1"))
-        assert not driver_connection(connection).in_transaction
+def test_ping_does_not_begin_transaction(engine: Engine) -> None:
+    locking = create_engine(
+        engine.url, isolation_level="SERIALIZABLE IMMEDIATE", pool_pre_ping=True
+    )
+    for _ in range(2):  # A new connection is not pinged.
+        with locking.connect() as connection:
+            assert not driver_connection(connection).in_transaction
+    locking.dispose()
 
 
 def test_rejects_unknown_consistency(engine: Engine) -> None:

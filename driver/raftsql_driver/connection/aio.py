@@ -385,6 +385,9 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         """
         await self._run(self._executor.read_barrier(timeout), shared=True)
 
+    async def _ping(self) -> None:
+        await self._run(self._executor.ping(), shared=True)
+
     async def interrupt(self) -> None:
         """Cancel the statement that another task has most recently started on this connection.
 

@@ -28,6 +28,7 @@ from raftsql_driver.local.reads import LocalReads
 from raftsql_driver.network.cluster import BaseCluster
 from raftsql_driver.rows import RowFactory
 from raftsql_driver.sql.conversion import Parameters
+from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.state import ConnectionState, Overrides
 from raftsql_driver.steps import LocalQuery, LocalRows, Steps
 from raftsql_driver.transactions.control import TransactionControl
@@ -356,7 +357,9 @@ class BaseConnection(Generic[CursorT]):
         if transactions.current is not None or transactions.queue is not None or cursor._closed:
             return None
         query = local.query(sql, parameters, overrides)
-        if query is not None and cursor._is_used:
+        if query is None or not transactions.runs_alone(statement_traits(sql)):
+            return None
+        if cursor._is_used:
             cursor._reset_result()
         return query
 

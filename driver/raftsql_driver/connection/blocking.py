@@ -351,6 +351,9 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """
         self._run(self._executor.read_barrier(timeout), shared=True)
 
+    def _ping(self) -> None:
+        self._run(self._executor.ping(), shared=True)
+
     def interrupt(self) -> None:
         """Cancel the statement that another thread is running on this connection.
 

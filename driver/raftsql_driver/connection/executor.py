@@ -8,13 +8,12 @@ transaction. A query that needs a Python function is the exception: see `client_
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
-    Begin,
     Column,
     ErrorCode,
     Run,
@@ -23,7 +22,7 @@ from raftsql_common.frames import (
     Work,
     encode,
 )
-from raftsql_driver import conninfo, timeouts
+from raftsql_driver import timeouts
 from raftsql_driver.connection.client_queries import ClientQueries
 from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.errors import (
@@ -34,6 +33,7 @@ from raftsql_driver.errors import (
     NotSupportedError,
     ProgrammingError,
     QueryCancelled,
+    TooStale,
     sql_error,
 )
 from raftsql_driver.failover import retries
@@ -92,7 +92,6 @@ class Executor:
             values = conversion.parameters(sql, parameters)
             state.check_parameter_count(values)
             body = conversion.pack(sql[: traits.end], values)
-            alone = traits.reads and overrides.consistency is not None
             if state.features.overrides:
                 if state.features.is_known_to_need_nothing(sql, values) and (
                     yield from self._try_query(cursor, sql, body, overrides, deadline)
@@ -110,13 +109,13 @@ class Executor:
                         need,
                         overrides=overrides,
                         deadline=deadline,
-                        alone=alone,
+                        alone=False,
                     )
                 cursor._lastrowid = state.last_rowid
                 cursor._load(rows, columns)
             else:
                 run = state.make_run(body, overrides)
-                yield from self.submit(cursor, sql, traits, run, deadline, alone=alone)
+                yield from self.submit(cursor, sql, traits, run, deadline, alone=False)
 
     def _try_query(
         self, cursor: AnyCursor, sql: str, body: bytes, overrides: Overrides, deadline: float
@@ -129,12 +128,8 @@ class Executor:
         state = self.state
         transactions = self.transactions
         traits = statement_traits(sql)
-        if not traits.reads or transactions.current is not None or transactions.queue is not None:
+        if not (traits.reads and transactions.queue is None and transactions.runs_alone(traits)):
             return False
-        if not transactions.autocommit and overrides.consistency is None:
-            level = conninfo.LEVELS[state.consistency]
-            if transactions.begins_before(traits, level) is not Begin.NO:
-                return False
         known = state.features.schema_version  # Another thread or task may update it.
         if (asked := (yield from self._client.ask_schema_version(deadline, overrides))) is None:
             return False
@@ -248,7 +243,7 @@ class Executor:
 
         try:
             with cursor._busy():
-                if not transactions.commits_at_once(traits):
+                if not transactions.runs_alone(traits):
                     for chunk in chunks(sql, rows):
                         changed += yield from send(chunk.body)
                         written = chunk.end
@@ -395,6 +390,14 @@ class Executor:
         result = yield from retries.read(state.cluster.state, run, state.deadline(timeout))
         state.advance_bookmark(result.index)
         state.visit.end()
+
+    def ping(self) -> Steps[None]:
+        """Check that a node responds. This needs no leader, and is not part of a transaction."""
+        state = self.state
+        state.check_open()
+        run = state.make_run(conversion.pack("SELECT 1", None), Overrides(consistency="stale"))
+        with suppress(TooStale):  # This error is a response too.
+            yield from retries.read(state.cluster.state, run, state.deadline(None))
 
     def _control(
         self, cursor: AnyCursor, traits: StatementTraits, sql: str, deadline: float

@@ -28,7 +28,6 @@ from django.utils.asyncio import async_unsafe
 from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
 import raftsql_driver as Database
-from raftsql_common.frames import Begin, Consistency
 from raftsql_common.tokens import literal
 from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
 from raftsql_driver.django.barrier import current_block
@@ -39,7 +38,7 @@ from raftsql_driver.django.schema.editor import DatabaseSchemaEditor
 from raftsql_driver.django.schema.introspection import DatabaseIntrospection
 from raftsql_driver.django.transactions import ManagedTransactions
 from raftsql_driver.django.validation import DatabaseValidation
-from raftsql_driver.errors import OutcomeUnknown, TooStale
+from raftsql_driver.errors import OutcomeUnknown
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.batches import MAX_INSERT_PARAMETERS, rows_per_insert
 from raftsql_driver.sql.statements import statement_traits
@@ -131,20 +130,15 @@ class Connection(Database.Connection):
     def level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
         """Return "session" for a query that a `read_barrier()` block covers, or else None.
 
-        The block's first such query performs the barrier. A query that would begin a serializable
-        transaction is not covered, because a session read would run outside that transaction.
+        The block's first such query performs the barrier. A query in a transaction needs none.
         """
         block = current_block()
         if block is None or self.consistency == "stale":
             return None
         transactions = self._transactions
-        if transactions.current is not None or transactions.queue is not None:
-            return None
         traits = statement_traits(self._state.check_sql(sql))
-        if not (traits.reads and traits.is_passthrough) or not (
-            transactions.autocommit
-            or transactions.begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
-        ):
+        is_query = traits.reads and traits.is_passthrough
+        if not (is_query and transactions.queue is None and transactions.runs_alone(traits)):
             return None
         block.prepare_read(self)
         return "session"
@@ -421,9 +415,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def is_usable(self) -> bool:
         """Return whether a node responds. The driver fails over to another node if necessary."""
         try:
-            self.connection.execute("SELECT 1", consistency="stale").close()
-        except TooStale:  # The node responded, so the connection works.
-            return True
+            self.connection._ping()
         except Database.Error:
             return False
-        return True
+        return not self.connection.transaction_lost

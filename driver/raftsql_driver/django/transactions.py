@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_common.frames import Begin, Run
 from raftsql_common.tokens import ascii_upper
 from raftsql_driver.conninfo import Options
 from raftsql_driver.errors import Error, TransactionLost, sql_error
@@ -42,15 +42,13 @@ class ManagedTransactions(TransactionControl):
         yield from super()._switch_mode(autocommit)
         self.is_managed = not self.autocommit
 
-    def begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+    def begins_before(self, traits: StatementTraits) -> Begin:
         """Return the kind of transaction that begins implicitly before a statement, if any.
 
         Unlike in the base class, a schema change also begins a transaction, which makes migrations
-        atomic. So does a session or stale read, because `atomic()` is an explicit BEGIN.
+        atomic.
         """
-        if traits.reads:
-            return super().begins_before(traits, Consistency.LINEARIZABLE)
-        return self.begin_for_write
+        return super().begins_before(traits) if traits.reads else self.begin_for_write
 
     def note_error(self, error: BaseException) -> None:
         """Remember whether a statement's error has rolled back the open transaction."""

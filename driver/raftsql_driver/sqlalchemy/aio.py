@@ -60,6 +60,9 @@ class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
         """Forward the call to the driver's connection, for use in an event listener."""
         await_only(self._connection.read_barrier())
 
+    def _ping(self) -> None:
+        await_only(self._connection._ping())
+
     async def _terminate_graceful_close(self) -> None:
         await self._connection.close()
 

@@ -26,7 +26,6 @@ from raftsql_common.frames import KEEP_CHILD_ROWS
 from raftsql_driver import conninfo, errors
 from raftsql_driver.errors import (
     ProgrammingError,
-    TooStale,
     TransactionLost,
     TransactionTimeout,
     Unavailable,
@@ -110,11 +109,6 @@ class RaftsqlCompiler(SQLiteCompiler):
         return f"{text} FOR UPDATE" if self._locks and not self.stack else text
 
 
-def _set_consistency(cursor: Any, level: str) -> None:
-    """Set a cursor's consistency level, unwrapping SQLAlchemy's asyncio adapter if necessary."""
-    getattr(cursor, "_cursor", cursor).consistency = level
-
-
 class RaftsqlExecutionContext(SQLiteExecutionContext):
     """Passes the `consistency` option to the cursor, sizes INSERTs, and handles migrations.
 
@@ -146,8 +140,8 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
 
     def _with_consistency(self, cursor: Any) -> Any:
         level = self.execution_options.get("consistency")
-        if level is not None:
-            _set_consistency(cursor, level)
+        if level is not None:  # SQLAlchemy wraps an asyncio cursor in an adapter.
+            getattr(cursor, "_cursor", cursor).consistency = level
         return cursor
 
 
@@ -211,12 +205,7 @@ class RaftsqlDialect(SQLiteDialect):
         return [conninfo.default_url(url.database)] if url.database else [], options
 
     def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
-        # Use a session read, because it never begins a transaction and needs no leader.
-        options = {"consistency": "session"}
-        version = connection.exec_driver_sql(
-            "SELECT sqlite_version()", execution_options=options
-        ).scalar()
-        return tuple(int(part) for part in version.split("."))
+        return raftsql_driver.sqlite_version_info
 
     def get_schema_names(self, connection: Any, **kw: Any) -> list[str]:
         """Return the name of the cluster's only schema."""
@@ -266,18 +255,7 @@ class RaftsqlDialect(SQLiteDialect):
             self.do_release_savepoint(connection, name)
 
     def do_ping(self, dbapi_connection: Any) -> bool:
-        """Check that a node responds.
-
-        The check is a stale read, which involves only one node and doesn't begin a transaction.
-        """
-        cursor = dbapi_connection.cursor()
-        try:
-            _set_consistency(cursor, "stale")
-            cursor.execute("SELECT 1")
-        except TooStale:  # The node responded, so the connection works.
-            pass
-        finally:
-            cursor.close()
+        dbapi_connection._ping()
         return True
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_common.frames import Begin, Run
 from raftsql_common.tokens import KEYWORDS, ascii_upper
 from raftsql_driver import conninfo, errors
 from raftsql_driver.conninfo import IsolationLevel, Options
@@ -169,16 +169,15 @@ class TransactionControl:
             yield from self.commit(self._state.deadline(None))
         self.autocommit = autocommit
 
-    def begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+    def begins_before(self, traits: StatementTraits) -> Begin:
         """Return the kind of transaction that begins implicitly before a statement, if any.
 
-        As in sqlite3, a transaction begins at the first INSERT, UPDATE or DELETE. Such a
-        transaction acquires the write lock immediately, so conflicts are impossible. Earlier reads
-        and schema changes run in autocommit mode. So does a write that starts with WITH, because
-        sqlite3 looks only at the first word, unless a framework has promised a transaction.
+        The consistency level has no part in this. It applies to the reads that remain outside.
 
-        With SERIALIZABLE or CONCURRENT, any statement begins a transaction, except for session and
-        stale reads, which may return old data anyway.
+        At a serializable level, any statement begins a transaction. Otherwise the first INSERT,
+        UPDATE, DELETE or FOR UPDATE does, and acquires the write lock, so conflicts are impossible.
+        At sqlite3's levels, a write that starts with WITH doesn't count, because sqlite3 looks only
+        at the first word, unless a framework has promised a transaction.
         """
         if traits.locks:
             return Begin.IMMEDIATE
@@ -189,15 +188,13 @@ class TransactionControl:
         ):
             return self.begin_for_write
         before_read = SERIALIZABLE.get(self.isolation_level)
-        if before_read is None or (traits.reads and consistency >= Consistency.SESSION):
+        if before_read is None:
             return Begin.NO
         return before_read if traits.reads else self.begin_for_write
 
-    def commits_at_once(self, write: StatementTraits) -> bool:
-        """Return whether a write would run outside a transaction."""
-        return self.current is None and (
-            self.autocommit or self.begins_before(write, Consistency.LINEARIZABLE) is Begin.NO
-        )
+    def runs_alone(self, traits: StatementTraits) -> bool:
+        """Return whether a statement would run outside a transaction if it were sent now."""
+        return self.current is None and (self.autocommit or self.begins_before(traits) is Begin.NO)
 
     @property
     def begin_for_write(self) -> Begin:
@@ -230,7 +227,7 @@ class TransactionControl:
         current = self.current
         begin = Begin.NO
         if current is None and not (alone or self.autocommit):
-            begin = self.begins_before(traits, run.options.consistency)
+            begin = self.begins_before(traits)
         if self._state.trace is not None:
             if begin is not Begin.NO:
                 mode = self.isolation_level if self.isolation_level in BEGINS else ""

@@ -462,11 +462,11 @@ def test_pipeline_keeps_quorum_and_upgrades_weak_levels(
     assert {run.options.consistency for run in runs} == {f.Consistency[sent]}
 
 
-def test_weak_reads_do_not_begin_transaction(server: FakeServer, table: Connection) -> None:
-    table.isolation_level = "SERIALIZABLE"
+def test_isolation_level_decides_whether_stale_read_begins_transaction(table: Connection) -> None:
     table.execute("SELECT 1", consistency="stale")
     assert not table.in_transaction
-    table.execute("SELECT 1")
+    table.isolation_level = "SERIALIZABLE"
+    table.execute("SELECT 1", consistency="stale")
     assert table.in_transaction
 
 
