@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,8 @@ pytest.importorskip("sqlalchemy")
 
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import greenlet_spawn
 
 from raftsql_driver.sqlalchemy.dialect import Bookmark
 from tests.driver.fake import FakeServer
@@ -112,3 +115,30 @@ def test_engine_works_after_cluster_is_replaced() -> None:
     assert seen.bookmark.endswith(":c2")
     engine.dispose()
     server.stop()
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
+@pytest.mark.parametrize("is_in_url", [False, True])
+@pytest.mark.parametrize("create", [create_engine, create_async_engine])
+async def test_session_read_waits_for_commit_of_open_connection(
+    create: Any, is_in_url: bool, level: str
+) -> None:
+    def check(engine: Any) -> None:
+        reading = engine if is_in_url else engine.execution_options(consistency="session")
+        with reading.connect() as reader, engine.connect() as writer:
+            writer.execute(text("CREATE TABLE t(a)"))
+            writer.execute(text("INSERT INTO t VALUES (1)"))
+            if level != "AUTOCOMMIT":
+                writer.commit()
+            driver, sent = reader.connection.driver_connection, []
+            driver.set_trace_callback(lambda _: sent.append(driver.bookmark))
+            reader.execute(text("SELECT a FROM t"))
+            assert sent == [writer.connection.driver_connection.bookmark]
+        engine.dispose()
+
+    server = FakeServer().start()
+    try:
+        engine = create(server.url + "?consistency=session" * is_in_url, isolation_level=level)
+        await greenlet_spawn(check, getattr(engine, "sync_engine", engine))
+    finally:
+        server.stop()

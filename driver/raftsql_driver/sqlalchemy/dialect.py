@@ -31,6 +31,7 @@ from raftsql_driver.errors import (
     Unavailable,
 )
 from raftsql_driver.sql.batches import MAX_INSERT_CALLS, MAX_INSERT_PARAMETERS, rows_per_insert
+from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.sqlalchemy.drop_table import must_keep_child_rows
 from raftsql_driver.sqlalchemy.migrations import (
     VERSION_COLUMN,
@@ -116,6 +117,12 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
     statements are marked to run with foreign keys off (see `drop_table`).
     """
 
+    dialect: RaftsqlDialect
+
+    @property
+    def _driver_connection(self) -> Any:
+        return self._dbapi_connection.driver_connection
+
     def pre_exec(self) -> None:
         if self.compiled is None:
             return
@@ -126,6 +133,12 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
             self.statement = self.statement.replace("DROP TABLE", marked, 1)
         if getattr(self.compiled, "_insertmanyvalues", None):
             self._limit_rows_per_insert()
+
+    def post_exec(self) -> None:
+        """Share the bookmark of a write that has committed by itself."""
+        connection = self._driver_connection
+        if not connection.in_transaction and not statement_traits(self.statement).reads:
+            self.dialect.bookmark.share(connection)
 
     def _limit_rows_per_insert(self) -> None:
         option = "insertmanyvalues_page_size"
@@ -142,6 +155,9 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
         level = self.execution_options.get("consistency")
         if level is not None:  # SQLAlchemy wraps an asyncio cursor in an adapter.
             getattr(cursor, "_cursor", cursor).consistency = level
+        connection = self._driver_connection
+        if (level or connection.consistency) == "session" and not connection.in_transaction:
+            self.dialect.bookmark.share(connection)
         return cursor
 
 
@@ -159,6 +175,7 @@ class RaftsqlDialect(SQLiteDialect):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
+        self.bookmark = Bookmark()
         extend_alembic()  # Alembic's offline mode has no engine.
 
     @classmethod
@@ -178,7 +195,7 @@ class RaftsqlDialect(SQLiteDialect):
 
     @classmethod
     def engine_created(cls, engine: Any) -> None:
-        bookmark = Bookmark()  # Shared by all connections of the engine.
+        bookmark = engine.dialect.bookmark
         event.listen(engine, "checkout", _replace_closed)
         event.listen(engine, "checkout", bookmark.on_checkout)
         event.listen(engine, "checkin", bookmark.on_checkin)
@@ -236,6 +253,7 @@ class RaftsqlDialect(SQLiteDialect):
             super().do_commit(dbapi_connection)
         finally:  # A failed COMMIT may or may not have ended the transaction.
             connection._set_managed(connection.in_transaction)
+        self.bookmark.share(dbapi_connection.driver_connection)
 
     def do_rollback(self, dbapi_connection: Any) -> None:
         super().do_rollback(dbapi_connection)
@@ -280,10 +298,16 @@ class Bookmark:
     def __init__(self) -> None:
         self._seen = ""
 
+    def share(self, connection: Any) -> None:
+        """Advance the engine and a driver connection to the newer of their bookmarks."""
+        with Bookmark._lock:
+            if self._seen:
+                with suppress(ProgrammingError):  # A different cluster now uses this address.
+                    connection.bookmark = self._seen
+            self._seen = connection.bookmark
+
     def on_checkout(self, connection: Any, record: Any, proxy: Any) -> None:
-        if self._seen:
-            with suppress(ProgrammingError):  # A different cluster now uses this address.
-                record.driver_connection.bookmark = self._seen
+        self.share(record.driver_connection)
 
     def on_checkin(self, connection: Any, record: Any) -> None:
         """Record the bookmark of a connection that was returned to the pool.
@@ -291,9 +315,7 @@ class Bookmark:
         `connection` is None if SQLAlchemy has invalidated the connection.
         """
         if connection is not None:
-            with Bookmark._lock:
-                self.on_checkout(connection, record, None)
-                self._seen = record.driver_connection.bookmark
+            self.share(record.driver_connection)
 
 
 def _after_fork_in_child() -> None:
