@@ -283,7 +283,17 @@ def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     gc.disable()  # Imports create no garbage. `serve.run` enables the collector again.
     from raftsql.databases.host import HostServer
     from raftsql.server import serve
+    from raftsql.sql import tree
 
+    try:
+        tree.load()
+    except Exception as error:  # An unsupported version can fail in any way.
+        print(
+            f"raftsql serve: cannot create the SQL parser ({error}); run pip install"
+            " 'raftsql[server]' to get a supported version of sqlglot",
+            file=sys.stderr,
+        )
+        return 1
     outcome = serve.run(configuration, lambda: settings.resolve(options, os.environ), HostServer)
     if isinstance(outcome, serve.Restart):
         serve.restart()

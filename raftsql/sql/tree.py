@@ -114,8 +114,9 @@ def outline_of(tokens: list[Token]) -> Outline | None:
 
 
 def load() -> None:
-    """Import sqlglot, which takes a third of a second."""
-    _parse("SELECT 1")
+    """Import sqlglot, which takes a third of a second. Raise an exception if it doesn't work."""
+    if _parse("SELECT 1") is None:
+        raise RuntimeError("sqlglot cannot parse SELECT 1")
 
 
 # From tokens to a shape.
@@ -230,9 +231,9 @@ def _parse(shape: str) -> Outline | None:
     words = shape.split()
     if max(accumulate((item == "(") - (item == ")") for item in words), default=0) > MAX_DEPTH:
         return None
+    dialect = sqlglot.Dialect.get_or_raise("sqlite")
+    parser = dialect.parser(max_nodes=MAX_NODES_PER_TOKEN * len(words))
     try:
-        dialect = sqlglot.Dialect.get_or_raise("sqlite")
-        parser = dialect.parser(max_nodes=MAX_NODES_PER_TOKEN * len(words))
         trees = parser.parse(dialect.tokenize(shape), _Source(shape))
     except Exception:  # Besides ParseError, unusual input can cause almost any exception.
         return None

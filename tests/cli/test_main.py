@@ -344,3 +344,14 @@ def test_first_process_of_container_handles_sigterm_while_it_starts(tmp_path: Pa
     with subprocess.Popen(command) as process, file.open("w"):
         process.terminate()
         assert process.wait() == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize("method", ["parser", "tokenize"])
+def test_node_does_not_start_with_broken_parser(
+    method: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(f"sqlglot.Dialect.{method}", None)
+    monkeypatch.setattr("gc.disable", lambda: None)
+    monkeypatch.setattr("raftsql.server.serve.run", lambda *_: pytest.fail("the node started"))
+    assert main(["serve"]) == 1
+    assert "sqlglot" in capsys.readouterr().err

@@ -13,15 +13,18 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
+from tests.release.test_dependencies import PYPROJECT, ROOT, requirements
 from tests.support.nodes import Nodes
-from tests.support.waiting import WAIT_TIMEOUT_SECONDS
+from tests.support.ports import free_port
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
-DIST = Path(__file__).parents[2] / "dist"
+DIST = ROOT / "dist"
 OLDEST, NEWEST = 11, 15
 """The range of Python 3 minor versions to test."""
 CLIENT = {"msgspec", "raftsql"}
@@ -66,10 +69,10 @@ class Environment:
         }
         return selected | {"HOME": str(self.directory)}
 
-    def install(self, package: str, extra: str = "") -> set[str]:
+    def install(self, package: str, extra: str = "", *others: str) -> set[str]:
         """Install a file from dist/, and return the names of all installed packages."""
         (file,) = DIST.glob(package)
-        result = self.run("pip", "install", "--quiet", f"{file}{extra}")
+        result = self.run("pip", "install", "--quiet", f"{file}{extra}", *others)
         assert result.returncode == 0, result.stderr
         listed = self.run("pip", "list", "--format", "freeze").stdout
         return set(re.findall(r"^([\w.-]+)(?:==| @)", listed, re.MULTILINE)) - {"pip", "setuptools"}
@@ -116,3 +119,40 @@ def test_server_and_all_extras_run_cluster_and_shell(venv: Environment) -> None:
         assert venv.install("raftsql-*.whl", "[all]") >= {"apsw", "prompt_toolkit", "raftsql"}
         result = venv.run("raftsql", url, "-c", "SELECT count(*) AS n FROM tried")
         assert (result.stdout, result.stderr) == ("n\n1\n", "")
+
+
+def lowest_versions() -> list[str]:
+    """Pin each dependency of the driver, the server and the shell to its lower bound."""
+    project = PYPROJECT["project"]
+    extras = project["optional-dependencies"]
+    return [
+        f"{requirement.name}=={bound.version}"
+        for requirement in requirements(project["dependencies"], extras["server"], extras["shell"])
+        for bound in requirement.specifier
+        if bound.operator == ">="
+    ]
+
+
+def test_lowest_versions_run_node_and_validator(tmp_path: Path) -> None:
+    venv = Environment(pythons()[0], tmp_path / "environment")  # Old versions lack newer wheels.
+    venv.install("raftsql-*.whl", "[all]", *lowest_versions())
+    address, http = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    command = [venv.directory / "bin" / "raftsql", "serve", "--listen", address, "--http", http]
+    with subprocess.Popen(command, cwd=venv.directory, env=venv.variables()) as node:
+        try:
+            url = f"raftsql://{address}/"
+            wait_until(lambda: venv.run("raftsql", url, "-c", "SELECT 1").stdout, "the node")
+            result = venv.run("python", "-W", "error", "-c", PROGRAM, url)
+            assert (result.stdout, result.stderr) == ("(1,)\n", "")
+            with urlopen(f"http://{http}/metrics") as metrics:
+                assert b"raftsql_" in metrics.read()
+        finally:
+            node.terminate()
+    assert node.returncode == 0
+
+    # The test tools come last, because their dependencies could hide a missing one.
+    tools = "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist"
+    venv.install("raftsql-*.whl", "[all]", *lowest_versions(), *tools)
+    tests = ROOT / "tests/sql", ROOT / "tests/driver/network/test_protocol.py"
+    result = venv.run("pytest", "-q", *map(str, tests), "--tier=fast")
+    assert result.returncode == 0, result.stdout + result.stderr
