@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from raftsql_driver.connection.blocking import Transaction as Transaction
     from raftsql_driver.connection.blocking import Watch as Watch
     from raftsql_driver.connection.blocking import connect as connect
-    from raftsql_driver.connection.executor import ValidationResult as ValidationResult
     from raftsql_driver.connection.watch import Change as Change
     from raftsql_driver.connection.watch import Changes as Changes
     from raftsql_driver.conninfo import ConsistencyLevel as ConsistencyLevel
@@ -67,6 +66,7 @@ if TYPE_CHECKING:
     from raftsql_driver.errors import TransactionTimeout as TransactionTimeout
     from raftsql_driver.errors import Unavailable as Unavailable
     from raftsql_driver.errors import Warning as Warning
+    from raftsql_driver.execution.executor import ValidationResult as ValidationResult
     from raftsql_driver.pool import AsyncConnectionPool as AsyncConnectionPool
     from raftsql_driver.pool import ConnectionPool as ConnectionPool
     from raftsql_driver.redirect.mapping import redirect_sqlite3 as redirect_sqlite3
@@ -111,7 +111,7 @@ _EXPORTS: Final = {
     "sql.conversion": "Parameters adapt adapters converters register_adapter register_converter "
     "PrepareProtocol PARSE_DECLTYPES PARSE_COLNAMES Date Time Timestamp DateFromTicks "
     "TimeFromTicks TimestampFromTicks Binary STRING BINARY NUMBER DATETIME ROWID",
-    "connection.executor": "ValidationResult",
+    "execution.executor": "ValidationResult",
     "connection.watch": "Change Changes",
     "sql.statements": "complete_statement",
     "errors": "Warning Error InterfaceError DatabaseError DataError OperationalError "

@@ -17,14 +17,12 @@ from msgspec import Struct
 
 from raftsql_common.frames import Interrupt, Run, Settings, StatementOptions, Work
 from raftsql_driver import conninfo, timeouts
-from raftsql_driver.callbacks import ClientFeatures, Need
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.constants import SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER
 from raftsql_driver.errors import (
     DataError,
     Error,
     InvalidType,
-    NotSupportedError,
     ProgrammingError,
     describe_type,
     sql_error,
@@ -84,7 +82,10 @@ class ConnectionState:
         """The `Settings` bits that are sent with each statement."""
         self.limits: dict[int, int] = {}
         """The limits that `setlimit` has lowered."""
-        self.features = ClientFeatures()
+        self.cache_size = -2000
+        """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
+        self.explain: Callable[[Error], None] | None = None
+        """A function that receives a statement's error, and may raise a more helpful one."""
         self.keeps_partial_work = False
         """Whether a failed script or `executemany` keeps its earlier changes, as in sqlite3."""
         self.trace: Callable[[str], Any] | None = None
@@ -93,15 +94,15 @@ class ConnectionState:
         self.last_rowid = 0
         self.changes = 0
         self.total_changes = 0
+        self.local_reads = 0
         self.node = ""
         """The address of the node that ran the last statement."""
         self.visit = Visit()
+        self.may_spread_reads = True
         self.latest: Run | None = None
         """The request for the most recent statement, which `interrupt` cancels."""
         self.open_results: WeakSet[OpenResult] = WeakSet()
         """The results to release when the connection closes, because its stream stays open."""
-        self.interrupts = 0
-        """The number of calls of `interrupt`."""
 
     @property
     def bookmark(self) -> str:
@@ -208,7 +209,6 @@ class ConnectionState:
 
         Nodes that are not running the statement ignore the request.
         """
-        self.interrupts += 1
         if self.latest is not None:
             for node, stream in list(self.cluster.streams.items()):
                 self.cluster.send(Send(node, Interrupt(self.latest.id), stream.serial))
@@ -232,24 +232,3 @@ class ConnectionState:
         limit = self.limits.get(SQLITE_LIMIT_VARIABLE_NUMBER)
         if limit is not None and values and len(values) > limit:
             raise sql_error("too many SQL variables")
-
-    def explain_missing_callback(self, error: Error) -> None:
-        """Raise NotSupportedError if a statement failed because it needs a registered callback."""
-        if need := self.features.reported_missing(str(error)):
-            explained = rejection(need)
-            explained.__dict__.update(error.__dict__)
-            raise explained from None
-
-
-def rejection(need: Need) -> NotSupportedError:
-    """Return the error for a statement that needs a client feature, but must run on a node."""
-    if need.kind == "time zone":
-        return NotSupportedError(
-            f"the statement needs {need} for 'localtime' or 'utc', but writes run on the cluster's"
-            " nodes, which use UTC; start the program with TZ=UTC, or compute the time in Python"
-        )
-    return NotSupportedError(
-        f"the statement needs {need}, but writes and pipelines run on the cluster's nodes, which"
-        " cannot call into this process; compute the values with a separate query, and pass them"
-        " as parameters"
-    )

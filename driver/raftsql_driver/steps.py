@@ -7,16 +7,12 @@ The outcome of a request is either a frame from the node or `Lost`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
 from inspect import GEN_CLOSED, getgeneratorstate
 from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct
-
-from raftsql_common.frames import Column
-from raftsql_driver.callbacks import Callbacks
 
 T = TypeVar("T")
 
@@ -83,65 +79,16 @@ class Lost:
     """Whether the leader had sent an `Executing` notice, which marks a long-running statement."""
 
 
-class LocalQuery(Struct, eq=False):
-    """A step that runs a query on the local replica. The outcome is `LocalRows` or `Declined`."""
-
-    replica: Any
-    """The `local.replica.Replica` to read from."""
-    cluster: str
-    sql: str
-    parameters: Any
-    callbacks: Callbacks
-    min_index: int
-    """The log index that the database must have reached."""
-    max_staleness: float
-    """Maximum age of the data in seconds, or 0 for no limit."""
-    deadline: float
-    statement_timeout_ms: int
-    """The connection's statement timeout, or 0 for the node's default."""
-    is_cancelled: bool = False
-
-
-class LocalRows(Struct, eq=False):
-    """The complete result of a local read."""
-
-    columns: list[Column]
-    rows: list[tuple[Any, ...]]
-    index: int
-    """The log index of the snapshot that the query read."""
-    node: str
-    """The address of the local node."""
-    seconds: float
-    """The running time of the query."""
-
-
-class Cause(Enum):
-    """The reason why a local read was declined."""
-
-    BEHIND = auto()
-    """The node is running, but its data is too old for this read."""
-    UNAVAILABLE = auto()
-    """The database is temporarily unreadable."""
-    FAILED = auto()
-    """The query has failed or can't run locally, so a local retry would fail too."""
-    BLOCKING = auto()
-    """The query must run in a thread instead of the event loop."""
-
-
-class Declined(Struct, frozen=True, eq=False):
-    """The outcome of a query that has no local result."""
-
-    cause: Cause
-    reason: str
-
-
 class Compute(Struct):
     """A step that calls a function that may block. The outcome is the function's result."""
 
-    function: Callable[[], Any]
+    function: Callable[..., Any]
+    arguments: tuple[Any, ...] = ()
+    async_function: Callable[..., Awaitable[Any]] | None = None
+    """The version for asyncio. Without one, asyncio calls `function` in a thread."""
 
 
-Step: TypeAlias = Request | Send | Wait | Pause | LocalQuery | Compute
+Step: TypeAlias = Request | Send | Wait | Pause | Compute
 
 Steps: TypeAlias = Generator[Step, Any, T]
 """A generator that yields steps, receives their outcomes, and returns a `T`."""

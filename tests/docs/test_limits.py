@@ -34,7 +34,7 @@ CONSTANTS = {
     "Hard bound of the WAL": "raftsql.replica.checkpoints.rules.MIN_BOUND_BYTES",
     "Time that a backup, a restore": "raftsql_shell.admin.ELECTION_SECONDS",
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
-    "Size of the copy": "raftsql_driver.local.copy.MAX_COPY_BYTES",
+    "Size of the copy": "raftsql_driver.functions.copy.MAX_COPY_BYTES",
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
     "Time since the local node": "raftsql_driver.local.replica.MAX_AGE_SECONDS",
     "Time to wait for the local node": "raftsql_driver.local.reads.CATCH_UP_MS",

@@ -190,7 +190,7 @@ def _local_read_skips_bookmark() -> None:
 
 
 def _barrier_keeps_bookmark() -> None:
-    from raftsql_driver.connection.executor import Executor
+    from raftsql_driver.execution.executor import Executor
 
     original = Executor.read_barrier
 

@@ -171,7 +171,7 @@ def wal_bytes(node: Node) -> int:
 
 OTHER_USER = """
 import json, os, sys, time
-import encodings.idna, raftsql, raftsql_driver.local.replica
+import encodings.idna, raftsql, raftsql_driver.local.reads
 from raftsql_common.sqlite_config import load_checksum_vfs
 
 url, directory, group, *names = sys.argv[1:]

@@ -9,11 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import suppress
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
-from raftsql_driver.connection import fast_path
 from raftsql_driver.connection.base import BaseConnection
-from raftsql_driver.connection.callback_methods import AsyncCallbackMethods
-from raftsql_driver.connection.cursor_base import BaseCursor, given_options
-from raftsql_driver.connection.executor import ValidationResult
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     ConnInfo,
@@ -24,15 +20,16 @@ from raftsql_driver.conninfo import (
     parse,
 )
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
-from raftsql_driver.local.reads import LocalReads
+from raftsql_driver.execution import fast_path
+from raftsql_driver.execution.cursor_base import BaseCursor, given_options
+from raftsql_driver.execution.executor import ValidationResult
+from raftsql_driver.functions.methods import AsyncCallbackMethods
 from raftsql_driver.network.transport_async import AsyncCluster, shared_cluster
 from raftsql_driver.rows import RowT
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.state import Overrides
 from raftsql_driver.steps import (
     Compute,
-    LocalQuery,
-    LocalRows,
     Pause,
     Request,
     Send,
@@ -53,8 +50,11 @@ _PERFORM: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
     Pause: AsyncCluster.pause,
     Send: AsyncCluster.send,
     Wait: AsyncCluster.wait,
-    LocalQuery: lambda _, query: query.replica.read_async(query),
-    Compute: lambda _, step: asyncio.to_thread(step.function),
+    Compute: lambda _, step: (
+        step.async_function(*step.arguments)
+        if step.async_function
+        else asyncio.to_thread(step.function, *step.arguments)
+    ),
 }
 """Maps each kind of step to the method that performs it. All methods except `send` are
 coroutines."""
@@ -225,28 +225,6 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
             hide_frames(error)
             raise
 
-    async def _read_locally(
-        self,
-        local: LocalReads,
-        cursor: AsyncCursor[Any],
-        sql: str,
-        parameters: Parameters | None,
-        overrides: Overrides,
-    ) -> bool:
-        """Run a statement on the local replica. Return False if it must go to the cluster."""
-        if self._cluster.loop is not asyncio.get_running_loop():
-            return False  # The regular path raises the error.
-        query = self._local_query(local, cursor, sql, parameters, overrides)
-        if query is None:
-            return False
-        result = await query.replica.read_async(query)
-        if type(result) is not LocalRows:
-            result = await self._run(local.retry(query, result), shared=True)
-            if result is None:
-                return False
-        self._store_local(local, cursor, query.sql, result)
-        return True
-
     async def _execute_now(
         self,
         cursor: AsyncCursor[Any],
@@ -393,7 +371,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
 
         The statement raises `QueryCancelled` in that task, unless it has already finished.
         """
-        self._interrupt()
+        self._executor.interrupt()
 
     async def validate(self, sql: str, /, *, strict: bool = False) -> ValidationResult:
         """Check whether the cluster can replicate a statement, without executing it.
@@ -564,12 +542,7 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
         """
         overrides = Overrides(consistency=consistency or self.consistency, timeout=timeout)
         connection = self._connection
-        local = connection._local
         try:
-            if local is not None and await connection._read_locally(
-                local, self, sql, parameters, overrides
-            ):
-                return self
             if connection._traced or connection._cluster.loop is not asyncio.get_running_loop():
                 await connection._run(
                     connection._executor.execute(self, sql, parameters, overrides)

@@ -1,13 +1,12 @@
 """The base class of the blocking and asyncio connections.
 
-A connection consists of four parts. No part does I/O or refers to the connection, and each part
+A connection consists of three parts. No part does I/O or refers to the connection, and each part
 uses only the parts before it:
 
 1. `ConnectionState` has the settings, the counters and the bookmark, and builds requests.
 2. `TransactionControl` decides when transactions begin and end, and holds the pipeline.
-3. `Executor` executes statements, `executemany`, scripts and PRAGMAs. Its `ClientQueries`
-   run the queries that need a Python function.
-4. `LocalReads` reads from a node's database file, if the `replica` option is set.
+3. `Executor` executes statements, `executemany`, scripts and PRAGMAs. A subclass replaces it if
+   the connection has Python functions (`functions`) or the `replica` option (`local`).
 
 `BaseConnection` assembles the parts, and has the public members that need no I/O. `blocking` and
 `aio` add the other methods, which perform the steps that the parts yield.
@@ -19,18 +18,16 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from raftsql_driver import errors
-from raftsql_driver.connection.cursor_base import AnyCursor
-from raftsql_driver.connection.executor import Executor
 from raftsql_driver.conninfo import ConnInfo, ConsistencyLevel, IsolationLevel, Options
 from raftsql_driver.constants import LIMITS, SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER
 from raftsql_driver.errors import InvalidType, describe_type, public_name
-from raftsql_driver.local.reads import LocalReads
+from raftsql_driver.execution.cursor_base import AnyCursor
+from raftsql_driver.execution.executor import Executor
 from raftsql_driver.network.cluster import BaseCluster
 from raftsql_driver.rows import RowFactory
-from raftsql_driver.sql.conversion import Parameters
-from raftsql_driver.sql.statements import statement_traits
-from raftsql_driver.state import ConnectionState, Overrides
-from raftsql_driver.steps import LocalQuery, LocalRows, Steps
+from raftsql_driver.sql.requirement import require_apsw
+from raftsql_driver.state import ConnectionState
+from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.control import TransactionControl
 
 CursorT = TypeVar("CursorT", bound=AnyCursor, covariant=True)
@@ -86,7 +83,6 @@ class BaseConnection(Generic[CursorT]):
         self._state = ConnectionState(address, cluster, options.get("detect_types", 0))
         self._transactions = self._transactions_type(self._state, options)
         self._executor = Executor(self._state, self._transactions)
-        self._local: LocalReads | None = None
         self._cursor_type = cursor_type
         self._cursor_factory: type[CursorT] = options.get("cursor_factory") or cursor_type
         self._traced: Callable[[ConnInfo, TransactionControl, Steps[Any]], Steps[Any]] | None = None
@@ -200,7 +196,7 @@ class BaseConnection(Generic[CursorT]):
     @property
     def local_reads(self) -> int:
         """The number of reads that have run in this process, on the database of `replica`."""
-        return 0 if self._local is None else self._local.count
+        return self._state.local_reads
 
     @property
     def closed(self) -> bool:
@@ -342,37 +338,10 @@ class BaseConnection(Generic[CursorT]):
     def _attach_replica(self) -> None:
         """Check and start using the directory of the `replica` option, if it is set."""
         if self._state.address.replica:
-            self._local = LocalReads(self._state)
+            require_apsw("the replica option")
+            from raftsql_driver.local.reads import LocalExecutor
 
-    def _local_query(
-        self,
-        local: LocalReads,
-        cursor: AnyCursor,
-        sql: str,
-        parameters: Parameters | None,
-        overrides: Overrides,
-    ) -> LocalQuery | None:
-        """Return the query for a statement, or None if the statement must go to the cluster."""
-        transactions = self._transactions
-        if transactions.current is not None or transactions.queue is not None or cursor._closed:
-            return None
-        query = local.query(sql, parameters, overrides)
-        if query is None or not transactions.runs_alone(statement_traits(sql)):
-            return None
-        if cursor._is_used:
-            cursor._reset_result()
-        return query
-
-    def _store_local(self, local: LocalReads, cursor: AnyCursor, sql: str, rows: LocalRows) -> None:
-        local.record(rows)
-        cursor._set_local_result(rows, self._state.last_rowid)
-        self._state.trace_statement(sql)
-
-    def _interrupt(self) -> None:
-        self._state.check_open()
-        if self._local is not None:
-            self._local.interrupt()
-        self._state.interrupt()
+            self._executor = LocalExecutor(self._state, self._transactions)
 
     def _check_no_transaction(self) -> None:
         self._state.check_open()

@@ -11,11 +11,7 @@ from contextlib import closing, suppress
 from types import CoroutineType
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
-from raftsql_driver.connection import fast_path
 from raftsql_driver.connection.base import BaseConnection
-from raftsql_driver.connection.callback_methods import CallbackMethods
-from raftsql_driver.connection.cursor_base import BaseCursor, given_options
-from raftsql_driver.connection.executor import ValidationResult
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     AddressOptions,
@@ -37,8 +33,10 @@ from raftsql_driver.errors import (
     hide_frames,
     sql_error,
 )
-from raftsql_driver.local.backup import copy_database
-from raftsql_driver.local.reads import LocalReads
+from raftsql_driver.execution import fast_path
+from raftsql_driver.execution.cursor_base import BaseCursor, given_options
+from raftsql_driver.execution.executor import ValidationResult
+from raftsql_driver.functions.methods import CallbackMethods
 from raftsql_driver.network.transport import (
     Cluster,
     close_unused_streams,
@@ -48,12 +46,11 @@ from raftsql_driver.network.transport import (
 )
 from raftsql_driver.rows import RowFactory, RowT
 from raftsql_driver.sql import export
+from raftsql_driver.sql.backup import copy_database
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.state import Overrides
 from raftsql_driver.steps import (
     Compute,
-    LocalQuery,
-    LocalRows,
     Pause,
     Request,
     Send,
@@ -74,8 +71,7 @@ _PERFORM: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
     Pause: Cluster.pause,
     Send: Cluster.send,
     Wait: Cluster.wait,
-    LocalQuery: lambda _, query: query.replica.read(query),
-    Compute: lambda _, step: step.function(),
+    Compute: lambda _, step: step.function(*step.arguments),
 }
 
 
@@ -186,26 +182,6 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         self._running.clear()
         self._cluster = self._state.cluster = reattached(self._cluster)
         self._transactions.after_fork()
-
-    def _read_locally(
-        self,
-        local: LocalReads,
-        cursor: Cursor[Any],
-        sql: str,
-        parameters: Parameters | None,
-        overrides: Overrides,
-    ) -> bool:
-        """Run a statement on the local replica. Return False if it must go to the cluster."""
-        query = self._local_query(local, cursor, sql, parameters, overrides)
-        if query is None:
-            return False
-        result = query.replica.read(query)
-        if type(result) is not LocalRows:
-            result = self._run(local.retry(query, result), shared=True)
-            if result is None:
-                return False
-        self._store_local(local, cursor, query.sql, result)
-        return True
 
     def _execute_now(
         self, cursor: Cursor[Any], sql: str, parameters: Parameters | None, overrides: Overrides
@@ -360,7 +336,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         The statement raises `QueryCancelled` in that thread, unless it has already finished.
         Canceling a statement in a transaction rolls back the transaction.
         """
-        self._interrupt()
+        self._executor.interrupt()
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
         """Dump the database as SQL, in the same way as sqlite3.
@@ -641,12 +617,7 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
         """
         overrides = Overrides(consistency=consistency or self.consistency, timeout=timeout)
         connection = self._connection
-        local = connection._local
         try:
-            if local is not None and connection._read_locally(
-                local, self, sql, parameters, overrides
-            ):
-                return self
             if connection._traced or connection._cluster.is_inherited:
                 connection._run(connection._executor.execute(self, sql, parameters, overrides))
             elif connection._transactions.is_free:

@@ -13,8 +13,8 @@ from typing import Any, Final, Generic, Literal, NamedTuple
 from msgspec import json
 
 from raftsql_common import frames
-from raftsql_driver.connection.cursor_base import ConnectionT
 from raftsql_driver.errors import InvalidType
+from raftsql_driver.execution.cursor_base import ConnectionT
 from raftsql_driver.failover.retries import Retries, next_id, unpack_result
 from raftsql_driver.steps import Request, Steps
 

@@ -135,10 +135,8 @@ class Connection(Database.Connection):
         block = current_block()
         if block is None or self.consistency == "stale":
             return None
-        transactions = self._transactions
         traits = statement_traits(self._state.check_sql(sql))
-        is_query = traits.reads and traits.is_passthrough
-        if not (is_query and transactions.queue is None and transactions.runs_alone(traits)):
+        if not (traits.is_passthrough and self._transactions.is_lone_query(traits)):
             return None
         block.prepare_read(self)
         return "session"

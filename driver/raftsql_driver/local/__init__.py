@@ -1,1 +1,1 @@
-"""Queries that run in this process: on the file of a node on the same host, or on a `copy`."""
+"""Local reads, which run in this process on the database file of a node on the same host."""

@@ -28,6 +28,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -35,6 +36,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 import apsw
+from msgspec import Struct
 
 from raftsql_common import platform, sqlite_config
 from raftsql_common.frames import Column
@@ -47,11 +49,11 @@ from raftsql_common.replica_status import (
     decode_status,
 )
 from raftsql_common.tokens import ascii_upper, words
-from raftsql_driver.callbacks import NO_CALLBACKS, Callbacks
 from raftsql_driver.constants import TIME_ZONE_FUNCTIONS
 from raftsql_driver.errors import InterfaceError, QueryCancelled, TimedOut
-from raftsql_driver.local import functions, sqlite
-from raftsql_driver.steps import Cause, Declined, LocalQuery, LocalRows
+from raftsql_driver.functions import adapters
+from raftsql_driver.functions.callbacks import NO_CALLBACKS, Callbacks
+from raftsql_driver.sql import in_process
 
 MAX_AGE_SECONDS: Final = 2.0
 """Maximum time since the node was last known to be up to date. A healthy node confirms this ten
@@ -82,7 +84,7 @@ _INDEX_SQL: Final = "SELECT max(log_index) FROM main.sqlite_raftsql_position"
 _INTERNAL_NAME: Final = re.compile(r"(?<![a-z0-9_])(sqlite|pragma)_", re.IGNORECASE)
 """Matches the names of the tables and functions that describe SQLite or the node itself."""
 
-_NODE_FUNCTIONS: Final = sqlite.FORBIDDEN_FUNCTIONS | words(
+_NODE_FUNCTIONS: Final = in_process.FORBIDDEN_FUNCTIONS | words(
     "changes last_insert_rowid total_changes"
 )
 """The SQLite functions that nodes override or forbid. The functions that nodes add are not listed,
@@ -98,6 +100,57 @@ _QUERY_ERRORS: Final = (
     UnicodeError,
 )
 """The errors that are caused by the query, and not by the file."""
+
+
+class LocalQuery(Struct, eq=False):
+    """A query for the local replica. The outcome is `LocalRows` or `Declined`."""
+
+    cluster: str
+    sql: str
+    parameters: Any
+    callbacks: Callbacks
+    min_index: int
+    """The log index that the database must have reached."""
+    max_staleness: float
+    """Maximum age of the data in seconds, or 0 for no limit."""
+    deadline: float
+    statement_timeout_ms: int
+    """The connection's statement timeout, or 0 for the node's default."""
+    is_cancelled: bool = False
+
+
+class LocalRows(Struct, eq=False):
+    """The complete result of a local read."""
+
+    columns: list[Column]
+    rows: list[tuple[Any, ...]]
+    index: int
+    """The log index of the snapshot that the query read."""
+    node: str
+    """The address of the local node."""
+    seconds: float
+    """The running time of the query."""
+
+
+class Cause(Enum):
+    """The reason why a local read was declined."""
+
+    BEHIND = auto()
+    """The node is running, but its data is too old for this read."""
+    UNAVAILABLE = auto()
+    """The database is temporarily unreadable."""
+    FAILED = auto()
+    """The query has failed or can't run locally, so a local retry would fail too."""
+    BLOCKING = auto()
+    """The query must run in a thread instead of the event loop."""
+
+
+class Declined(Struct, frozen=True, eq=False):
+    """The outcome of a query that has no local result."""
+
+    cause: Cause
+    reason: str
+
 
 _NOT_SERVING: Final = Declined(
     Cause.UNAVAILABLE, "the local node is stopped, busy or disconnected from the cluster"
@@ -382,7 +435,7 @@ class Reader:
         self._view, self._cursor = connection.cursor(), connection.cursor()
 
     def _configure(self, connection: apsw.Connection) -> None:
-        sqlite.configure(connection)
+        in_process.configure(connection)
         connection.pragma("cache_size", -(CACHE_BYTES >> 10))
         connection.authorizer = self._authorize
         connection.set_progress_handler(self._must_stop, PROGRESS_STEPS)
@@ -440,7 +493,7 @@ class Reader:
                 return _unsupported("only a node can use names that start with sqlite_ or pragma_")
             columns = self._describe(query)
         try:
-            rows = sqlite.fetch(self._cursor.execute(sql, query.parameters), MAX_RESULT_BYTES)
+            rows = in_process.fetch(self._cursor.execute(sql, query.parameters), MAX_RESULT_BYTES)
         except Exception:
             self._reset_cursor()
             raise
@@ -455,7 +508,7 @@ class Reader:
 
     def _describe(self, query: LocalQuery) -> list[Column]:
         """Compile a query without running it, and remember its columns."""
-        columns = sqlite.describe(self._connection, query.sql, query.parameters)
+        columns = in_process.describe(self._connection, query.sql, query.parameters)
         if len(self._columns) >= MAX_STATEMENTS:
             self._columns.clear()
         self._columns[query.sql] = columns
@@ -496,7 +549,7 @@ class Reader:
                 or (name in TIME_ZONE_FUNCTIONS and not self.is_utc)
             )
             return apsw.SQLITE_OK if is_local else apsw.SQLITE_DENY
-        if action == apsw.SQLITE_READ and ascii_upper(table or "") in sqlite.NODE_TABLES:
+        if action == apsw.SQLITE_READ and ascii_upper(table or "") in in_process.NODE_TABLES:
             return apsw.SQLITE_DENY
         if action == apsw.SQLITE_READ and _INTERNAL_NAME.match(table or ""):
             if view is not None:
@@ -510,9 +563,9 @@ class Reader:
         if callbacks != self._callbacks:
             self._columns.clear()
             for key in self._callbacks:
-                functions.unregister(self._connection, key)
+                adapters.unregister(self._connection, key)
             for key, callback in callbacks.items():
-                functions.register(self._connection, key, callback)
+                adapters.register(self._connection, key, callback)
         self._callbacks = callbacks
 
 

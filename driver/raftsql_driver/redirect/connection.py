@@ -29,6 +29,7 @@ from raftsql_driver import timeouts
 from raftsql_driver.connection import blocking
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, from_sqlite
+from raftsql_driver.functions.methods import function_executor
 from raftsql_driver.redirect.schema_table import without_system_tables
 from raftsql_driver.redirect.transactions import DEFAULT_BUSY_SECONDS, RedirectedTransactions
 from raftsql_driver.sql import statements
@@ -159,7 +160,7 @@ class RedirectedConnection(blocking.Connection[Any], _sqlite3.Connection):
         self._state.keeps_partial_work = True
         self._state.timeouts = timeouts.for_redirect(self._state.timeouts)
         if time.timezone or time.altzone:
-            self._state.features.use_time_zone()
+            function_executor(self).use_time_zone()
         self._state.settings = statements.with_setting(self._state.settings, "foreign_keys", "off")
         if autocommit != LEGACY_TRANSACTION_CONTROL:
             self.set_autocommit(autocommit)

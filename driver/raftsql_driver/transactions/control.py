@@ -196,6 +196,10 @@ class TransactionControl:
         """Return whether a statement would run outside a transaction if it were sent now."""
         return self.current is None and (self.autocommit or self.begins_before(traits) is Begin.NO)
 
+    def is_lone_query(self, traits: StatementTraits) -> bool:
+        """Return whether a statement is a read outside any transaction or pipeline."""
+        return traits.reads and self.queue is None and self.runs_alone(traits)
+
     @property
     def begin_for_write(self) -> Begin:
         """The kind of transaction that a write or a savepoint begins implicitly."""
@@ -242,8 +246,7 @@ class TransactionControl:
             state = self._state
             if not traits.reads:
                 return (yield from retries.write(state.cluster.state, run, deadline))
-            # With overrides, a query must run on the node whose schema the driver has checked.
-            visit = None if state.features.overrides else state.visit
+            visit = state.visit if state.may_spread_reads else None
             return (yield from retries.read(state.cluster.state, run, deadline, visit=visit))
         try:
             return (yield from current.execute(run, deadline, reads=traits.reads))
@@ -474,7 +477,8 @@ class TransactionControl:
                 current.interrupted()
             elif undelivered:
                 current.lost = current.lost or error
-                self._state.explain_missing_callback(error)
+                if self._state.explain is not None:
+                    self._state.explain(error)
             if begins and not current.open:  # The first statement was rejected.
                 yield from self.rollback()
             raise

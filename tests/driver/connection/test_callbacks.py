@@ -8,15 +8,15 @@ import pytest
 
 import raftsql
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, LOCAL_FUNCTIONS, QUERY_FUNCTIONS
-from raftsql_driver.connection import callback_methods
 from raftsql_driver.connection.blocking import Connection
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
+from raftsql_driver.functions import methods
 from tests.support.nodes import Nodes
 
 
 @pytest.fixture(autouse=True)
 def forget_warnings() -> None:
-    callback_methods._warn_once.cache_clear()
+    methods._warn_once.cache_clear()
 
 
 def test_driver_lists_the_functions_of_the_nodes() -> None:

@@ -19,7 +19,7 @@ import pytest
 import raftsql
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection
-from raftsql_driver.local import copy
+from raftsql_driver.functions import copy
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
 from tests.support.nodes import Nodes

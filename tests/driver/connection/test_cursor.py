@@ -12,7 +12,7 @@ import pytest
 from raftsql_common import frames as f
 from raftsql_common.frames import ErrorCode
 from raftsql_driver import errors
-from raftsql_driver.connection.cursor_base import BaseCursor
+from raftsql_driver.execution.cursor_base import BaseCursor
 from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.rows import Row
 from raftsql_driver.sql.statements import statement_traits

@@ -10,7 +10,7 @@ import pytest
 from raftsql_common import frames as f
 from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
-from raftsql_driver.connection.cursor_base import RemainingRows
+from raftsql_driver.execution.cursor_base import RemainingRows
 from raftsql_driver.failover import retries, session
 from raftsql_driver.transactions.remote import RemoteTransaction
 from raftsql_driver.transactions.retries import TransactionRetries

@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import Any, TypeAlias
 
 from raftsql_common.frames import Done, Page, Result
-from raftsql_driver.connection.cursor_base import AnyCursor
-from raftsql_driver.connection.executor import Executor
+from raftsql_driver.execution.cursor_base import AnyCursor
+from raftsql_driver.execution.executor import Executor
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult, decode_result
 from raftsql_driver.failover.session import WriteSession
@@ -53,8 +53,7 @@ def prepare(
         or state.limits
         or type(sql) is not str
         or len(sql) > statements.MAX_CACHED_LENGTH
-        or state.features.overrides
-        or ((may_need := state.features.may_need) is not None and may_need(sql))
+        or (executor.may_intercept and executor.intercepts(sql, overrides))
         or not 0 < seconds < retries.MAX_TIMEOUT_S
     ):
         return None

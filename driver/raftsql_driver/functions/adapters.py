@@ -11,7 +11,7 @@ from typing import Any
 import apsw
 
 from raftsql_driver import errors
-from raftsql_driver.callbacks import Callback, CallbackKey
+from raftsql_driver.functions.callbacks import Callback, CallbackKey
 from raftsql_driver.sql.conversion import MAX_INTEGER, MIN_INTEGER
 
 

@@ -2,7 +2,7 @@
 
 The driver handles transaction control and connection PRAGMAs itself. Every other statement is sent
 to a node. The statement runs in autocommit mode, runs in the open transaction, or begins a new
-transaction. A query that needs a Python function is the exception: see `client_queries`.
+transaction.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar, cast
 
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
@@ -23,8 +23,6 @@ from raftsql_common.frames import (
     encode,
 )
 from raftsql_driver import timeouts
-from raftsql_driver.connection.client_queries import ClientQueries
-from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.errors import (
     Error,
     IntegrityError,
@@ -36,17 +34,20 @@ from raftsql_driver.errors import (
     TooStale,
     sql_error,
 )
+from raftsql_driver.execution.cursor_base import AnyCursor
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql import conversion, dumps, statements
 from raftsql_driver.sql.conversion import Parameters, chunks
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
-from raftsql_driver.state import NO_OVERRIDES, ConnectionState, Overrides
+from raftsql_driver.state import ConnectionState, Overrides
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions import bulk
 from raftsql_driver.transactions.control import Queued, TransactionControl
 
 T = TypeVar("T")
+
+Rows: TypeAlias = Iterable[Parameters]
 
 
 class ValidationResult(NamedTuple):
@@ -73,12 +74,21 @@ class ValidationResult(NamedTuple):
 class Executor:
     """Executes a connection's statements, and stores their results in cursors."""
 
+    may_intercept = False
+    """Whether the fast path must call `intercepts`."""
+
     def __init__(self, state: ConnectionState, transactions: TransactionControl) -> None:
         self.state = state
         self.transactions = transactions
-        self._client = ClientQueries(state, transactions)
-        self._cache_size = -2000
-        """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
+
+    def intercepts(self, sql: str, overrides: Overrides) -> bool:
+        """Return whether a subclass may run a statement differently, and not on the fast path."""
+        return False
+
+    def interrupt(self) -> None:
+        """Cancel the running statement."""
+        self.state.check_open()
+        self.state.interrupt()
 
     def execute(
         self, cursor: AnyCursor, sql: str, parameters: Parameters | None, overrides: Overrides
@@ -91,60 +101,8 @@ class Executor:
         if (yield from self.start(cursor, sql, traits, deadline)):
             values = conversion.parameters(sql, parameters)
             state.check_parameter_count(values)
-            body = conversion.pack(sql[: traits.end], values)
-            if state.features.overrides:
-                if state.features.is_known_to_need_nothing(sql, values) and (
-                    yield from self._try_query(cursor, sql, body, overrides, deadline)
-                ):
-                    return
-                yield from self._client.check_schema(deadline, overrides)
-            if state.features.may_need and (
-                need := (yield from self._client.need(sql, traits, values, deadline))
-            ):
-                with cursor._busy():
-                    columns, rows = yield from self._client.run(
-                        sql,
-                        traits,
-                        values,
-                        need,
-                        overrides=overrides,
-                        deadline=deadline,
-                        alone=False,
-                    )
-                cursor._lastrowid = state.last_rowid
-                cursor._load(rows, columns)
-            else:
-                run = state.make_run(body, overrides)
-                yield from self.submit(cursor, sql, traits, run, deadline, alone=False)
-
-    def _try_query(
-        self, cursor: AnyCursor, sql: str, body: bytes, overrides: Overrides, deadline: float
-    ) -> Steps[bool]:
-        """Run a query outside a transaction, and check the schema in the same round trip.
-
-        Return False if the statement is not such a query, or if the schema may have changed. The
-        outcome is then discarded, because the query may need an override after all.
-        """
-        state = self.state
-        transactions = self.transactions
-        traits = statement_traits(sql)
-        if not (traits.reads and transactions.queue is None and transactions.runs_alone(traits)):
-            return False
-        known = state.features.schema_version  # Another thread or task may update it.
-        if (asked := (yield from self._client.ask_schema_version(deadline, overrides))) is None:
-            return False
-        try:
-            run = state.make_run(body, overrides)
-            yield from self.submit(cursor, sql, traits, run, deadline, alone=True)
-        except Error as error:
-            is_from_sqlite = error._error_code == ErrorCode.SQL
-            if not is_from_sqlite or (yield from self._client.is_schema_unchanged(asked, known)):
-                raise
-        else:
-            if (yield from self._client.is_schema_unchanged(asked, known)):
-                return True
-        cursor._reset_result()
-        return False
+            run = state.make_run(conversion.pack(sql[: traits.end], values), overrides)
+            yield from self.submit(cursor, sql, traits, run, deadline, alone=False)
 
     def start(
         self, cursor: AnyCursor, sql: str, traits: StatementTraits, deadline: float
@@ -202,7 +160,8 @@ class Executor:
                     # As in SQLite, OR ROLLBACK ends the transaction. After any other error, the
                     # application must roll back explicitly, or it could commit half of its work.
                     yield from transactions.rollback()
-            state.explain_missing_callback(error)
+            if state.explain is not None:
+                state.explain(error)
             raise
         state.record(traits, result)
         if cursor is not None:
@@ -210,25 +169,29 @@ class Executor:
         return result
 
     def execute_many(
-        self, cursor: AnyCursor, sql: str, rows: Iterable[Parameters], timeout: float | None
+        self, cursor: AnyCursor, sql: str, rows: Rows, timeout: float | None
     ) -> Steps[None]:
         """Execute one statement for many rows. See `bulk` for atomicity in autocommit mode."""
-        state = self.state
-        transactions = self.transactions
         cursor._check_open()
-        traits = statement_traits(state.check_sql(sql))
+        traits = statement_traits(self.state.check_sql(sql))
         if not traits.counts:
             raise ProgrammingError("executemany() only supports INSERT, UPDATE, DELETE and REPLACE")
         if not isinstance(rows, Iterable) or isinstance(rows, (str, bytes)):
             raise InvalidType("executemany() requires an iterable of parameter rows")
-        yield from transactions.sync()
+        yield from self.transactions.sync()
         cursor._reset_result()
-        if state.features.overrides:
-            yield from self._client.check_schema(state.deadline(timeout))
-        if state.features.may_need:
-            yield from self._client.need(sql, traits, None, state.deadline(timeout))
-        if state.features.has_time_zone:
-            rows = self._client.checked_rows(sql, rows)
+        yield from self._write_rows(cursor, sql, traits, rows, timeout)
+
+    def _write_rows(
+        self,
+        cursor: AnyCursor,
+        sql: str,
+        traits: StatementTraits,
+        rows: Rows,
+        timeout: float | None,
+    ) -> Steps[None]:
+        state = self.state
+        transactions = self.transactions
         changed = written = 0
         make_run = partial(state.make_run, work=Work.MANY)
         next_deadline = partial(state.deadline, timeout)
@@ -303,8 +266,7 @@ class Executor:
     def execute_script(self, cursor: AnyCursor, script: str, timeout: float | None) -> Steps[None]:
         """Execute a script.
 
-        The script is split at transaction control statements, VACUUM and queries that run in the
-        client. Each part is applied atomically.
+        The script is split at transaction control statements and VACUUM. Each part is atomic.
 
         As in sqlite3, an open transaction is committed first unless `autocommit` has been set, and
         the script doesn't begin a transaction implicitly.
@@ -317,27 +279,17 @@ class Executor:
         yield from transactions.sync()
         if transactions.commits_before_script:
             yield from transactions.commit(deadline)
-        if state.features.overrides:
-            yield from self._client.check_schema(deadline)
         batch: list[Statement] = []
         for sql in dumps.translate_script(statements.split(state.check_sql(script))):
             traits = statement_traits(sql)
-            need = None
-            if state.features.may_need and traits.control is Control.NONE:
-                need = yield from self._client.need(sql, traits, None, deadline)
-            if traits.control is Control.NONE and traits.keyword != "VACUUM" and need is None:
+            if traits.control is Control.NONE and traits.keyword != "VACUUM":
                 batch.append(Statement(sql))
                 continue
             yield from self._execute_batch(batch, deadline)
             batch = []
-            alone = transactions.is_legacy
-            if need is not None:
-                yield from self._client.run(
-                    sql, traits, None, need, overrides=NO_OVERRIDES, deadline=deadline, alone=alone
-                )
-            elif traits.control is Control.NONE:
+            if traits.control is Control.NONE:
                 run = state.make_run(conversion.pack(sql, None))
-                steps = transactions.send(run, traits, deadline, sql, alone=alone)
+                steps = transactions.send(run, traits, deadline, sql, alone=transactions.is_legacy)
                 yield from self.complete(traits, steps)
             else:
                 yield from self._control(cursor, traits, sql, deadline)
@@ -441,9 +393,9 @@ class Executor:
             cursor._set_result(traits, result, state.last_rowid)
         elif name == statements.CACHE_SIZE:
             if value is None:
-                cursor._load([(self._cache_size,)], [Column(name, None)])
+                cursor._load([(state.cache_size,)], [Column(name, None)])
             else:
-                self._cache_size = statements.pragma_integer(value)
+                state.cache_size = statements.pragma_integer(value)
         elif value is not None:
             yield from self._change_setting(name, value, deadline)
         elif statements.SETTINGS[name] is not Settings.CASE_SENSITIVE_LIKE:  # It is write-only.

@@ -9,7 +9,7 @@ collations and query plans are the same. SQLite itself tells which of them the q
    together with their definitions, which must not have changed.
 4. Run the query.
 
-This module does no network I/O. `connection.client_queries` fetches the rows.
+This module does no network I/O. `functions.executor` fetches the rows.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ import apsw
 from raftsql_common.frames import Column
 from raftsql_common.tokens import ascii_upper, literal, quoted, tokenize, words
 from raftsql_driver import errors
-from raftsql_driver.callbacks import ClientFeatures, Definition, Need
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
-from raftsql_driver.local import functions, sqlite
+from raftsql_driver.functions import adapters
+from raftsql_driver.functions.callbacks import ClientFeatures, Definition, Need
+from raftsql_driver.sql import in_process
 
 MAX_COPY_BYTES: Final = 64 << 20
 """Maximum size of the copy, including its indexes, and also of the query's result."""
@@ -110,7 +111,7 @@ class Copy:
 
     def _connect(self) -> apsw.Connection:
         database = apsw.Connection(":memory:")
-        sqlite.configure(database)
+        in_process.configure(database)
         database.pragma("page_size", PAGE_BYTES)
         database.pragma("max_page_count", MAX_COPY_BYTES // PAGE_BYTES)
         database.pragma("foreign_keys", False)
@@ -127,7 +128,7 @@ class Copy:
                 or key in features.overrides
                 or key.name not in _sqlite_functions()
             ):
-                functions.register(database, key, callback)
+                adapters.register(database, key, callback)
         return database
 
     def close(self) -> None:
@@ -190,11 +191,13 @@ class Copy:
 
         self._database.authorizer = record
         try:
-            self._columns = sqlite.describe(self._database, self._query.sql, self._query.parameters)
+            self._columns = in_process.describe(
+                self._database, self._query.sql, self._query.parameters
+            )
         finally:
             self._database.authorizer = None
         calls -= {key.name for key in self._query.features.added}
-        if forbidden := calls & sqlite.FORBIDDEN_FUNCTIONS:
+        if forbidden := calls & in_process.FORBIDDEN_FUNCTIONS:
             raise errors.NotSupportedError(f"{min(forbidden).lower()}() is not allowed")
         for table in sorted(reads, reverse=True):
             self._reject_internal(table)
@@ -204,7 +207,7 @@ class Copy:
         """Reject a table that would describe the copy instead of the cluster's database."""
         name = ascii_upper(table)
         is_own = any(each.name == table for each in self._created)
-        if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in sqlite.NODE_TABLES):
+        if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in in_process.NODE_TABLES):
             raise self._unsupported(f"read SQLite's internal table {table}")
 
     def _create(self, relation: Definition) -> None:
@@ -275,7 +278,7 @@ class Copy:
         """Run the query, and return its columns and rows. Any thread may call this method."""
         with self._running, closing(self._database):
             cursor = self._database.execute(self._query.sql, self._query.parameters)
-            rows = sqlite.fetch(cursor, MAX_COPY_BYTES)
+            rows = in_process.fetch(cursor, MAX_COPY_BYTES)
         if rows is None:
             raise self._too_large("its result", "return fewer rows")
         return self._columns, rows

@@ -55,7 +55,7 @@ from raftsql_driver.sql import conversion
 from raftsql_driver.sql.conversion import Converter
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.state import ConnectionState
-from raftsql_driver.steps import LocalRows, Lost, Request, Send, Steps, Wait
+from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
 from raftsql_driver.transactions.remote import RemoteTransaction
 
@@ -361,10 +361,10 @@ class BaseCursor(Generic[ConnectionT]):
             if done.columns is not None:
                 self._load([tuple(row) for row in done.rows or ()], done.columns)
 
-    def _set_local_result(self, result: LocalRows, rowid: int) -> None:
-        self._is_used = self.is_local = True
+    def _set_rows(self, columns: list[Column], rows: list[Values], rowid: int) -> None:
+        """Store a result that this process has computed."""
         self._lastrowid = rowid
-        self._load(result.rows, result.columns)
+        self._load(rows, columns)
 
     def _load(self, rows: list[Values], columns: list[Column] | None = None) -> None:
         """Make `rows` the current page. `columns` is only given for the first page."""

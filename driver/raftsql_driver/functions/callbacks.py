@@ -1,7 +1,7 @@
 """Tracks what a connection's SQL can use that the nodes don't have, and finds it in statements.
 
 These *client features* are the connection's Python functions and collations, and the time zone of
-a redirected program. A query that needs one runs in the client (`connection.client_queries`). A
+a redirected program. A query that needs one runs in the client (`functions.executor`). A
 write that needs one is rejected.
 
 A node reports a function that it doesn't know. It can't report an *override*, which is a callback
@@ -32,6 +32,7 @@ from raftsql_common.tokens import (
     words,
 )
 from raftsql_driver.constants import BUILT_IN_COLLATIONS, BUILT_IN_FUNCTIONS, TIME_ZONE_FUNCTIONS
+from raftsql_driver.errors import Error, NotSupportedError
 
 CallbackKind: TypeAlias = Literal["function", "collation"]
 
@@ -213,13 +214,14 @@ class ClientFeatures:
         may_need = self.may_need is not None and self.may_need(sql)
         return not (may_need and self.need(sql, parameters, is_query=True))
 
-    def reported_missing(self, message: str) -> Need | None:
-        """Return the registered callback that a node's error reports as unknown, if any."""
+    def explain(self, error: Error) -> None:
+        """Raise NotSupportedError if a node's error reports a registered callback as unknown."""
         for kind, pattern in _MISSING:
-            match = pattern.search(message)
+            match = pattern.search(str(error))
             if match and any(key[:2] == (kind, ascii_upper(match[1])) for key in self.added):
-                return Need(kind, match[1])
-        return None
+                explained = rejection(Need(kind, match[1]))
+                explained.__dict__.update(error.__dict__)
+                raise explained from None
 
     def _direct_needs(
         self, tokens: list[Token], callbacks: Iterable[CallbackKey], parameters: Any
@@ -243,6 +245,20 @@ class ClientFeatures:
         names = {*tables, *(key.name for key in (*self.added, *self.overrides))}
         patterns = [*map(re.escape, sorted(names)), *[_TIME_ZONE_PATTERN] * self.has_time_zone]
         return re.compile("|".join(patterns), re.IGNORECASE).search if patterns else None
+
+
+def rejection(need: Need) -> NotSupportedError:
+    """Return the error for a statement that needs a client feature, but must run on a node."""
+    if need.kind == "time zone":
+        return NotSupportedError(
+            f"the statement needs {need} for 'localtime' or 'utc', but writes run on the cluster's"
+            " nodes, which use UTC; start the program with TZ=UTC, or compute the time in Python"
+        )
+    return NotSupportedError(
+        f"the statement needs {need}, but writes and pipelines run on the cluster's nodes, which"
+        " cannot call into this process; compute the values with a separate query, and pass them"
+        " as parameters"
+    )
 
 
 def has_time_zone_modifier(parameters: Any) -> bool:

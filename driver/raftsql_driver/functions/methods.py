@@ -1,6 +1,6 @@
 """sqlite3's methods for registering Python functions, collations, hooks and extensions.
 
-A query that needs a registered function runs in this process (`client_queries`), and a write that
+A query that needs a registered function runs in this process (`executor`), and a write that
 needs one is rejected. Registering succeeds anyway, because many applications register functions
 whenever they connect, and rarely or never use them.
 
@@ -18,12 +18,14 @@ from pathlib import PurePath
 from typing import Any, Concatenate, Final, ParamSpec
 
 from raftsql_common.tokens import ascii_upper
-from raftsql_driver.callbacks import Callback, CallbackForm, CallbackKey, CallbackKind
 from raftsql_driver.constants import (
     LIMITS,
     SQLITE_LIMIT_FUNCTION_ARG,
 )
 from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, describe_type
+from raftsql_driver.execution.executor import Executor
+from raftsql_driver.functions.callbacks import Callback, CallbackForm, CallbackKey, CallbackKind
+from raftsql_driver.functions.executor import FunctionExecutor
 from raftsql_driver.state import ConnectionState
 
 P = ParamSpec("P")
@@ -43,24 +45,32 @@ def _warn_once(message: str, stacklevel: int) -> None:
     warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
 
 
+def function_executor(connection: CallbackMethods) -> FunctionExecutor:
+    """Return a connection's executor, after replacing one that can't run Python functions."""
+    executor = connection._executor
+    if not isinstance(executor, FunctionExecutor):
+        executor = connection._executor = FunctionExecutor(executor.state, executor.transactions)
+    return executor
+
+
 def _register(
-    state: ConnectionState,
+    connection: CallbackMethods,
     form: CallbackForm,
     name: str,
     arguments: int,
     function: Callable[..., Any] | None,
     is_deterministic: bool = False,
 ) -> None:
-    state.check_open()
+    connection._state.check_open()
     kind: CallbackKind = "collation" if form == "collation" else "function"
     if not isinstance(name, str):
         raise InvalidType(f"the name of a {kind} must be a str, not {describe_type(name)}")
     key = CallbackKey(kind, ascii_upper(name), arguments)
     if function is None:
-        state.features.register(key, None)
+        function_executor(connection).register(key, None)
     else:
         _check_callback(key, function)
-        state.features.register(key, Callback(form, function, is_deterministic))
+        function_executor(connection).register(key, Callback(form, function, is_deterministic))
 
 
 def _check_callback(key: CallbackKey, function: object) -> None:
@@ -99,6 +109,7 @@ class CallbackMethods:
     """Adds the registration methods to the blocking connection."""
 
     _state: ConnectionState
+    _executor: Executor
 
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
@@ -115,7 +126,7 @@ class CallbackMethods:
             func: The function, or None to remove the registration.
             deterministic: Whether the result depends only on the arguments.
         """
-        _register(self._state, "scalar", name, narg, func, deterministic)
+        _register(self, "scalar", name, narg, func, deterministic)
 
     def create_aggregate(
         self, name: str, n_arg: int, aggregate_class: Callable[[], Any] | None
@@ -127,7 +138,7 @@ class CallbackMethods:
             n_arg: The number of arguments, or -1 for any number.
             aggregate_class: The class, or None to remove the registration.
         """
-        _register(self._state, "aggregate", name, n_arg, aggregate_class)
+        _register(self, "aggregate", name, n_arg, aggregate_class)
 
     def create_window_function(
         self, name: str, num_params: int, aggregate_class: Callable[[], Any] | None, /
@@ -139,7 +150,7 @@ class CallbackMethods:
             num_params: The number of arguments, or -1 for any number.
             aggregate_class: The class, or None to remove the registration.
         """
-        _register(self._state, "window", name, num_params, aggregate_class)
+        _register(self, "window", name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None, /) -> None:
         """Register a collation, in the same way as `create_function()`.
@@ -148,7 +159,7 @@ class CallbackMethods:
             name: The name of the collation.
             callback: The comparison function, or None to remove the registration.
         """
-        _register(self._state, "collation", name, 2, callback)
+        _register(self, "collation", name, 2, callback)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Accept a progress handler, and issue a `RuntimeWarning` once.

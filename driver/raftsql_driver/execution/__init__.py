@@ -1,0 +1,1 @@
+"""Executes statements and holds their results, for both blocking and asyncio connections."""
