@@ -39,7 +39,7 @@ PAGES = [
     "README.md",
     "docs/concepts/availability.md",
     "docs/concepts/performance.md",
-    "docs/guides/transaction-modes.md",
+    "docs/guides/transactions.md",
     "docs/operations/capacity.md",
     "docs/reference/benchmarks.md",
 ]

@@ -1,4 +1,4 @@
-"""Checks the table in docs/concepts/transactions.md that compares transactions with SQLite's.
+"""Checks the table in docs/reference/compatibility.md that compares transactions with SQLite's.
 
 Each scenario reads a counter, lets another client try to add 10, and then writes 1.
 """
@@ -27,7 +27,7 @@ from tests.support.ports import free_port
 
 pytestmark = pytest.mark.e2e
 
-PAGE = Path(__file__).parents[2] / "docs/concepts/transactions.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 READ, WRITE = "SELECT n FROM counter", "UPDATE counter SET n = 1"
 
 

@@ -161,7 +161,7 @@ ordinary indexes as usual. To use a partial index there, repeat its condition wi
 search for a prefix, use a literal pattern or a range: `name >= ? AND name < ?`.
 
 Without ORDER BY, the two plans can return rows in different orders. If a transaction runs such a query and then writes,
-any change to the query's tables in between can cause a [conflict](../concepts/transactions.md#serialization-failures).
+any change to the query's tables in between can cause a [conflict](../guides/transactions.md#serialization-failures).
 
 ## Values and limits
 
@@ -193,7 +193,7 @@ def page() -> str:
     parts = [
         HEAD,
         "## Statements\n",
-        "raftsql adds two things to SQLite's syntax: [`BEGIN CONCURRENT`](../concepts/transactions.md#concurrent-transactions) and [`SELECT … FOR UPDATE`](../concepts/transactions.md#lost-updates). It rejects the following statements:\n",
+        "raftsql adds two things to SQLite's syntax: [`BEGIN CONCURRENT`](../guides/transactions.md#concurrent-transactions) and [`SELECT … FOR UPDATE`](../guides/transactions.md#lost-updates). It rejects the following statements:\n",
         _table("Statement", _rejections(STATEMENTS)),
         "`EXPLAIN` of `CREATE INDEX` is rejected in scripts and write transactions, because compiling that statement affects later ones.\n",
         "## Functions\n",
