@@ -52,7 +52,7 @@ query_back_up_and_restore() {
     raftsql verify --file backup.db
 }
 
-has_three_voters() { [ "$(raftsql members | grep -cE 'leader|voter')" = 3 ]; }
+has_three_voters() { [ "$(raftsql members | grep -cE 'leader|follower')" = 3 ]; }
 
 is_healthy() { [ "$(docker inspect --format '{{.State.Health.Status}}' "$name")" = healthy ]; }
 
