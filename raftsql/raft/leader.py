@@ -19,7 +19,8 @@ quorum, and the two exchange roles. No failure detection is involved.
 
 Heartbeats keep followers from starting elections, and the responses confirm that this node still
 leads. If no quorum responds for an election timeout, the leader steps down so that clients can find
-a new leader (CheckQuorum, thesis 6.2).
+a new leader (CheckQuorum, thesis 6.2). Unlike the lease, this rule counts a response from its
+arrival, however late it is. A successor would have the same slow links and the same load.
 
 A leader that can't serve clients (see `fitness.py`) hands over to a voter that can. If there is no
 such voter, it stays.
@@ -115,8 +116,8 @@ class Leader:
         self.quorum_seen_at = node.now
         """The time at which this node became the leader or last reset its timeouts.
 
-        The CheckQuorum timeout runs from this time or from the last quorum confirmation, whichever
-        is later.
+        The CheckQuorum timeout runs from this time or from the last responses of a quorum,
+        whichever is later.
         """
         self.transfer: Transfer | None = None
         self.lease_ms = node.config.lease_ms - node.config.max_drift_ms
@@ -337,10 +338,8 @@ class Leader:
     def tick(self) -> None:
         """Send due heartbeats and check the peers. Step down if a quorum is unresponsive."""
         node = self.node
-        quorum_seen_at = max(
-            self.quorum_seen_at, self.sequences.confirmed_at or self.quorum_seen_at
-        )
-        if node.now - quorum_seen_at > node.config.election_timeout_ms:
+        silent_ms = node.now - max(self.quorum_seen_at, self._quorum_heard_at())
+        if silent_ms > node.config.election_timeout_ms:
             node.become_follower(node.term)
             return
         transfer = self.transfer
@@ -364,6 +363,15 @@ class Leader:
         if node.now >= self.check_at:
             self.check_at = node.now + node.config.heartbeat_interval_ms
             self._check_peers()
+
+    def _quorum_heard_at(self) -> int:
+        """Return the latest time since which a quorum of voters has responded."""
+        node = self.node
+        heard_at = [
+            node.now if voter == node.id else self.progress[voter].heard_at
+            for voter in node.membership.voters
+        ]
+        return quorum_value(heard_at)
 
     def wake_at(self) -> int:
         due = min(self.heartbeat_at, self.check_at)

@@ -7,14 +7,12 @@ node can serve the read after it has applied the read index.
 
 Appends and heartbeats carry the leader's latest sequence number, and each response echoes it. A
 response with number n proves that the follower still accepted this leader after n was sent. This
-has three uses:
+has two uses:
 
 - ReadIndex: a read that arrived before n was sent is confirmed when a quorum has acknowledged n.
 - Lease: voters ignore vote requests for a fixed time after each message from the leader. Once a
   quorum has acknowledged n, no other leader can be elected for that time, measured from when n was
   sent. The leader subtracts a margin for clock drift, and serves reads without a round trip.
-- CheckQuorum: if no number sent within the last election timeout is acknowledged by a quorum, the
-  leader steps down.
 
 Reads are batched. The leader confirms all waiting reads in one round. A follower sends one request
 for all of its waiting reads. Rounds and requests are numbered, so a late or duplicated response can
