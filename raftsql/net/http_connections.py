@@ -37,6 +37,11 @@ LINGER_SECONDS: Final = 1.0
 PARSE_BYTES: Final = 16 << 10
 """Maximum number of bytes that are parsed in one step."""
 
+MAX_STARTS: Final = 32
+"""Maximum number of requests that start in one iteration of the event loop. A heartbeat's round
+trip takes several iterations, so these must stay short however many clients there are. Time slices
+can't measure a request, because it runs in a task of its own."""
+
 CONNECTION: Final = "connection"
 _IS_AUTHENTICATED: Final = "is_authenticated"
 """Keys in the ASGI state, of which each request has its own copy."""
@@ -56,6 +61,14 @@ def mark_authenticated(scope: Scope, quota: Quota) -> None:
 
 def track_requests(app: ASGIApp) -> ASGIApp:
     """Wrap the application, so that each connection knows the state of its request."""
+    starts = asyncio.Semaphore(MAX_STARTS)
+
+    async def paced(scope: Scope, receive: Receive, send: Send) -> None:
+        # The budget paces the other connections, so a health check doesn't wait for SQL clients.
+        if connection_of(scope).is_authenticated:
+            await starts.acquire()
+            asyncio.get_running_loop().call_soon(starts.release)
+        await app(scope, receive, send)
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         connection = connection_of(scope)
@@ -73,7 +86,7 @@ def track_requests(app: ASGIApp) -> ASGIApp:
             message = "a request cannot have both Content-Length and Transfer-Encoding\n"
             await PlainTextResponse(message, 400)(scope, receive, close_unless_authenticated)
         else:
-            await connection.run_request(app, scope, receive, close_unless_authenticated)
+            await connection.run_request(paced, scope, receive, close_unless_authenticated)
 
     return serve
 
@@ -132,6 +145,10 @@ class HttpConnection(asyncio.Protocol):
         self._linger: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self._send_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_authenticated(self) -> bool:
+        return self._accepted.is_authenticated
 
     def mark_authenticated(self, quota: Quota) -> None:
         """Move the connection from the budget to a user's quota. Raises QuotaExceeded."""
@@ -204,7 +221,7 @@ class HttpConnection(asyncio.Protocol):
         if self._is_parsing or not self._can_parse():
             return
         self._is_parsing = True
-        if self._accepted.is_authenticated:
+        if self.is_authenticated:
             self._slices.run(self._parse)
         else:  # The budget has scheduled this input already, and measures the time.
             while self._parse():
