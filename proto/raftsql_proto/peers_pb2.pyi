@@ -63,12 +63,22 @@ class StreamStatus(_message.Message):
     def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., identity: _Optional[str] = ..., removed: bool = ...) -> None: ...
 
 class RaftBatch(_message.Message):
-    __slots__ = ("hello", "messages")
+    __slots__ = ("hello", "messages", "fragment")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     messages: _containers.RepeatedCompositeFieldContainer[RaftMessage]
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[RaftMessage, _Mapping]]] = ...) -> None: ...
+    fragment: Fragment
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[RaftMessage, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ...) -> None: ...
+
+class Fragment(_message.Message):
+    __slots__ = ("data", "header")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    header: RaftMessage
+    def __init__(self, data: _Optional[bytes] = ..., header: _Optional[_Union[RaftMessage, _Mapping]] = ...) -> None: ...
 
 class RaftMessage(_message.Message):
     __slots__ = ("term", "append_entries", "append_entries_accepted", "append_entries_rejected", "heartbeat", "heartbeat_response", "request_vote", "request_vote_response", "timeout_now", "read_index", "read_index_response", "removed")

@@ -11,11 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Protocol, TypeAlias
 
 import grpc
 
+from raftsql.cluster.fragments import MAX_BATCH_BYTES, split
 from raftsql.cluster.handshake import NodeInfo, wrong_directory_message
 from raftsql.cluster.peer_codec import encode_message
 from raftsql.net.dialer import Probe, Unreachable, UntrustedPeer
@@ -50,10 +51,6 @@ unacknowledged appends (16 MiB) and one more message of the maximum size."""
 MAX_QUEUED_DISCONNECTED = 16
 """Maximum number of messages queued for a disconnected peer. The oldest messages are dropped
 first."""
-
-MAX_BATCH_BYTES = 2 << 20
-"""Maximum size of a batch of several messages. The limit ensures that the receiver can handle each
-batch quickly."""
 
 MIN_BACKOFF_SECONDS = 0.02
 
@@ -196,21 +193,27 @@ class PeerLink:
         with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
             while True:
                 while self._waiting:
-                    await stream.write(self._next_batch())
+                    for batch in self._next_batches():
+                        await stream.write(batch)
                 self._is_flushed.set()
                 self._has_waiting.clear()
                 await self._has_waiting.wait()
 
-    def _next_batch(self) -> bytes:
-        """Remove the oldest messages from the queue, and return them as one `RaftBatch`."""
+    def _next_batches(self) -> Iterable[bytes]:
+        """Remove the oldest messages from the queue. Return one `RaftBatch`, or the fragments of a
+        message that is too large for one."""
         waiting = self._waiting
-        parts = list[bytes]()
-        size = 0
-        while waiting and (not parts or size + len(waiting[0][0]) <= MAX_BATCH_BYTES):
+        encoded, message = waiting.popleft()
+        parts = [encoded]
+        size = len(encoded)
+        while waiting and size + len(waiting[0][0]) <= MAX_BATCH_BYTES:
             parts.append(waiting.popleft()[0])
             size += len(parts[-1])
         self._waiting_bytes -= size
-        return b"".join(parts)
+        if size <= MAX_BATCH_BYTES:
+            return [b"".join(parts)]
+        assert isinstance(message, Append), "all other messages are small"
+        return split(encoded, message)
 
     def _drop_oldest(self, max_count: int) -> None:
         """Drop the oldest messages until the queue is within half of its count and size limits.

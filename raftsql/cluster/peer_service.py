@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from raftsql.cluster.file_transfer import PROBLEMS, FileTransfer
+from raftsql.cluster.fragments import Reassembler
 from raftsql.cluster.handshake import (
     HandshakeRejected,
     NodeInfo,
@@ -107,8 +108,10 @@ class PeerService:
             self._events.peer_connected(first.hello)
             source = first.hello.node
             self._readers.add(task)
+            reassembler = Reassembler()
             async for batch in batches:
-                messages = [decode_message(message) for message in batch.messages]
+                received = reassembler.receive(batch, time.monotonic())
+                messages = [decode_message(message) for message in received]
                 if messages and not self._events.deliver(source, messages):
                     raise HandshakeRejected(removed_message(source), removed=True)
         except (HandshakeRejected, UnknownMessage) as error:

@@ -32,7 +32,7 @@ Options = tuple[tuple[str, int | str], ...]
 Metadata = tuple[tuple[str, str], ...]
 
 MAX_MESSAGE_BYTES: Final = 72 << 20
-"""Maximum size of a gRPC message. One log entry can be as large as 64 MiB."""
+"""Maximum size of a gRPC message between nodes."""
 
 CONNECT_SECONDS = 1.0
 """Timeout for connecting to another node. No timeout here includes the DNS lookup."""

@@ -15,7 +15,7 @@ import grpc.aio
 import msgspec
 import pytest
 
-from raftsql.cluster import peer_links
+from raftsql.cluster import fragments, peer_links
 from raftsql.cluster.peer_codec import decode_message
 from raftsql.cluster.peer_links import PeerLinks
 from raftsql.net.dialer import Unreachable, host_and_port
@@ -52,6 +52,10 @@ def heartbeats(first: int, last: int) -> list[m.Message]:
     return [m.Heartbeat(1, 0, read_sequence) for read_sequence in range(first, last + 1)]
 
 
+def without_headers(messages: list[m.Message]) -> list[m.Message]:
+    return [each for each in messages if not isinstance(each, m.Append) or each.entries]
+
+
 async def test_messages_arrive_in_order(nodes: tuple[Node, Node, PeerLinks]) -> None:
     _, two, links = nodes
     await connected(links, two)
@@ -71,17 +75,19 @@ async def test_batches_queued_messages(nodes: tuple[Node, Node, PeerLinks]) -> N
     links.send(to_node_2(m.Append(1, m.ORIGIN, [entry], 0, 0)))
     for message in heartbeats(1, 300):
         links.send(to_node_2(message))
-    await two.until(lambda: len(two.received) == 301)
+    await two.until(lambda: len(without_headers(two.received)) == 301)
     batches = [event for event in two.events if event[0] == "delivered"]
-    assert len(batches) <= 3
+    headers = len(two.received) - 301
+    assert len(batches) - headers <= 3
 
 
 async def test_delivers_large_append_intact(nodes: tuple[Node, Node, PeerLinks]) -> None:
     _, two, links = nodes
     entries = [m.Entry(1, 1 + n, m.EntryKind.COMMAND, bytes(1000)) for n in range(5000)]
     links.send(to_node_2(m.Append(1, m.ORIGIN, entries, 7, 3)))
-    await two.until(lambda: bool(two.received))
-    assert two.received == [m.Append(1, m.ORIGIN, entries, 7, 3)]
+    await two.until(lambda: bool(without_headers(two.received)))
+    assert two.received[0] == m.Append(1, m.ORIGIN, [], 7, 3)
+    assert without_headers(two.received) == [m.Append(1, m.ORIGIN, entries, 7, 3)]
 
 
 async def test_delivers_newest_messages_once_peer_listens() -> None:
@@ -118,7 +124,7 @@ async def test_reconnects_after_an_internal_error_while_sending(
 ) -> None:
     _, two, links = nodes
     await connected(links, two)
-    with patch.object(peer_links.PeerLink, "_next_batch", side_effect=MemoryError):
+    with patch.object(peer_links.PeerLink, "_next_batches", side_effect=MemoryError):
         links.send(to_node_2(m.TimeoutNow(1)))
         await until(lambda: "link_to_node_2 is failing" in caplog.text)
     await connected(links, two)
@@ -274,8 +280,10 @@ class StalledPeer:
         await anext(batches)
         self.accepted.set()  # The second batch shows that the sender has seen the status.
         await self.reading.wait()
+        reassembler = fragments.Reassembler()
         async for batch in batches:
-            self.batches.append([decode_message(message) for message in batch.messages])
+            messages = [decode_message(message) for message in reassembler.receive(batch, 0.0)]
+            self.batches.append(without_headers(messages))
             self.sizes.append(batch.ByteSize())
             self.two._note("batch")
 
@@ -329,7 +337,7 @@ async def test_limits_queued_bytes_for_slow_peer(
     kinds = [type(message) for batch in peer.batches for message in batch]
     assert kinds.count(m.VoteRequest) == 1  # Votes are not dropped.
     assert 15 <= kinds.count(m.Append) < 99
-    assert all(size <= peer_links.MAX_BATCH_BYTES + MIB for size in peer.sizes)
+    assert all(size <= fragments.MAX_BATCH_BYTES + 100 for size in peer.sizes)
 
 
 async def test_limits_queued_messages_for_slow_peer(
