@@ -223,7 +223,7 @@ class DatabaseSummary(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., problem: _Optional[str] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pid: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., ready: bool = ..., blocked_writes: _Optional[_Union[BlockedWrites, _Mapping]] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ...) -> None: ...
 
 class MemberStatus(_message.Message):
-    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version", "stuck")
+    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version", "stuck", "round_trip_ms")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -236,6 +236,7 @@ class MemberStatus(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIP_MS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     voter: bool
@@ -248,7 +249,8 @@ class MemberStatus(_message.Message):
     fingerprint: str
     max_cluster_version: int
     stuck: bool
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., max_cluster_version: _Optional[int] = ..., stuck: bool = ...) -> None: ...
+    round_trip_ms: int
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., max_cluster_version: _Optional[int] = ..., stuck: bool = ..., round_trip_ms: _Optional[int] = ...) -> None: ...
 
 class WriteLockHolder(_message.Message):
     __slots__ = ("transaction", "user", "client", "held_seconds", "blocked_writers", "blocked_seconds", "statement", "idle_seconds")

@@ -35,6 +35,7 @@ class MemberStatus(TypedDict):
     fingerprint: str | None
     max_cluster_version: int | None
     stuck: bool | None
+    round_trip_ms: int | None
 
 
 class StatementCounts(TypedDict):

@@ -321,9 +321,9 @@ class Leader:
                 node.send(removed_id, Removed(node.term))
         is_committed = node.history.index <= node.log.committed
         if is_committed and not node.committed_membership.is_voter(node.id):
-            self.step_down()
+            self.step_down("it is no longer a voter")
 
-    def step_down(self) -> None:
+    def step_down(self, reason: str) -> None:
         """Tell the most up-to-date voter to campaign immediately, and become a follower."""
         node = self.node
         peers = [(self.progress[v], v) for v in node.membership.voters if v != node.id]
@@ -331,7 +331,15 @@ class Leader:
             # Don't send the commit index first. The voter would then ignore this node as removed.
             *_, best = max((not p.is_stuck, p.match, not p.impairment, v) for p, v in peers)
             node.send(best, TimeoutNow(node.term))
-        node.become_follower(node.term)
+        node.become_follower(node.term, reason=reason)
+
+    def explain_higher_term(self, source: NodeId) -> str:
+        """Return the reason for stepping down after `source` has sent a higher term."""
+        if self.transfer is None or not self.transfer.sent:
+            return f"node {source} has a higher term"
+        impairment = self.node.impairment
+        cause = f" ({impairment.name.lower().replace('_', ' ')})" if impairment else ""
+        return f"it has handed over to node {self.transfer.target}{cause}"
 
     # Time.
 
@@ -340,7 +348,7 @@ class Leader:
         node = self.node
         silent_ms = node.now - max(self.quorum_seen_at, self._quorum_heard_at())
         if silent_ms > node.config.election_timeout_ms:
-            node.become_follower(node.term)
+            node.become_follower(node.term, reason=f"no majority has responded for {silent_ms} ms")
             return
         transfer = self.transfer
         if transfer is not None and node.now >= transfer.deadline:
@@ -389,8 +397,10 @@ class Leader:
     def _heartbeat(self) -> None:
         node = self.node
         self.heartbeat_at = node.now + node.config.heartbeat_interval_ms
-        self.sequences.send(node.now)
-        for peer in self.progress:
+        read_sequence = self.sequences.send(node.now)
+        for peer, progress in self.progress.items():
+            if progress.timed_heartbeat is None:
+                progress.timed_heartbeat = read_sequence, node.now
             self._send_heartbeat(peer)
         self.notice_at = None
         self._confirm()
@@ -691,6 +701,7 @@ class Leader:
                     progress.applied, progress.impairment = message.applied, message.impairment
                     progress.disk_ms, progress.lacks_room = message.disk_ms, message.lacks_room
                     progress.has_readers = message.has_readers
+                    progress.measure_round_trip(message.read_sequence, self.node.now)
                     self._record_response(progress, message.read_sequence)
                     self._on_heartbeat_response(source, progress)
                     if self.transfer is not None:
@@ -791,6 +802,8 @@ class Leader:
     def peer_status(self) -> dict[NodeId, PeerStatus]:
         now = self.node.now
         return {
-            peer: PeerStatus(p.match, p.next_index, p.state.name, now - p.heard_at, p.impairment)
+            peer: PeerStatus(
+                p.match, p.next_index, p.state.name, now - p.heard_at, p.round_trip_ms, p.impairment
+            )
             for peer, p in self.progress.items()
         }

@@ -160,6 +160,7 @@ class Node:
         self.applying_index = log.applied
         """The last index that was returned in `Ready.committed`."""
         self._announced: RoleChange | None = None
+        self._step_down_reason = ""
         self.role = Follower(self)
         if self._is_sole_voter():
             self.role.deadline = now
@@ -287,7 +288,7 @@ class Node:
             if source in self.membership.members:
                 self.removed = self.has_ready = self._role_is_new = True
                 if not isinstance(self.role, Follower):
-                    self.become_follower(self.term)
+                    self.become_follower(self.term, reason="it was removed")
         elif isinstance(message, VoteRequest):
             self._on_vote_request(source, message)
         elif message.term < self.term:
@@ -297,7 +298,7 @@ class Node:
                 self.send_with_state(source, HeartbeatResponse(self.term, read_sequence=0))
         else:
             if message.term > self.term and not _is_granted_pre_vote(message):
-                self.become_follower(message.term)
+                self._adopt_term(message.term, source)
             self.role.step(source, message)
 
     def propose(self, payloads: Sequence[bytes]) -> Proposed:
@@ -332,10 +333,10 @@ class Node:
         """
         self._leading().transfer_leadership(target, applied)
 
-    def step_down(self) -> None:
+    def step_down(self, reason: str) -> None:
         """Step down if this node is the leader, without waiting for a successor to catch up."""
         if isinstance(self.role, Leader):
-            self.role.step_down()
+            self.role.step_down(reason)
 
     def _leading(self) -> Leader:
         if not isinstance(self.role, Leader):
@@ -601,12 +602,20 @@ class Node:
         if change == self._announced:
             return None
         self._announced = change
-        return change
+        reason, self._step_down_reason = self._step_down_reason, ""
+        return change._replace(step_down_reason=reason)
 
     # Role transitions. No other methods change `role`.
 
-    def become_follower(self, term: int, leader: NodeId = NO_NODE) -> None:
+    def _adopt_term(self, term: int, source: NodeId) -> None:
+        reason = self.role.explain_higher_term(source) if isinstance(self.role, Leader) else ""
+        self.become_follower(term, reason=reason)
+
+    def become_follower(self, term: int, leader: NodeId = NO_NODE, *, reason: str = "") -> None:
+        """Become a follower. If this node leads, `reason` tells the operator why it steps down."""
         assert term >= self.term, "term must not decrease"
+        if isinstance(self.role, Leader):
+            self._step_down_reason = reason
         self.reject_reads(self.role.open_reads())
         if term > self.term:
             self._set_state(term, NO_NODE)
@@ -670,7 +679,7 @@ class Node:
         if (request.term > self.term or free) and not request.forced and self._in_leader_lease():
             return
         if request.term > self.term and not request.pre:
-            self.become_follower(request.term)
+            self._adopt_term(request.term, source)
         if self.is_stuck and not self.log.up_to_date(request.last):
             self.is_needed = True
         granted = self._would_vote(source, request)

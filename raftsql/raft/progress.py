@@ -93,6 +93,10 @@ class Progress(Struct):
     has_batch: bool = False
     """Whether the peer, as a spare, was sent the whole log in the current `spare_interval_ms`."""
     catch_up: CatchUp | None = None
+    timed_heartbeat: tuple[int, int] | None = None
+    """The sequence number and the send time of the heartbeat whose round trip is being measured."""
+    round_trip_ms: int | None = None
+    """The latest measurement, which includes the time in queues. No decision depends on it."""
 
     @property
     def is_stuck(self) -> bool:
@@ -145,6 +149,16 @@ class Progress(Struct):
         if self.next_index <= self.match:
             self.next_index = self.match + 1
         return advanced
+
+    def measure_round_trip(self, read_sequence: int, now: int) -> None:
+        """Record the response to a heartbeat. If the timed heartbeat was lost, give up on it."""
+        if self.timed_heartbeat is None:
+            return
+        timed_sequence, sent_at = self.timed_heartbeat
+        if read_sequence == timed_sequence:
+            self.round_trip_ms = now - sent_at
+        if read_sequence >= timed_sequence:
+            self.timed_heartbeat = None
 
     def is_caught_up(self, last: int, now: int, config: Config) -> bool:
         """Return whether this learner has caught up quickly enough to be promoted.

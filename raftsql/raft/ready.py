@@ -74,6 +74,8 @@ class RoleChange(NamedTuple):
     role: RoleName
     term: int
     leader: NodeId
+    step_down_reason: str = ""
+    """Why the node is no longer the leader, if it has stepped down since the previous report."""
 
 
 class Ready(Struct, frozen=True):
@@ -136,6 +138,7 @@ class PeerStatus(NamedTuple):
     next_index: int
     state: str
     last_contact_ms: int
+    round_trip_ms: int | None
     impairment: Impairment
 
     @property

@@ -336,6 +336,8 @@ class ReplicaLoop:
 
     def role_changed(self, change: RoleChange) -> None:
         self.node_metrics.role_changed(change)
+        if change.step_down_reason:
+            log.info("this node stepped down as leader, because %s", change.step_down_reason)
         follows = change.leader and change.leader != self.node.id
         leader = f", led by node {change.leader}" if follows else ""
         log.info("this node is %s in term %d%s", change.role, change.term, leader)

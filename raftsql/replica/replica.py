@@ -277,7 +277,7 @@ class Replica:
             if self.health is Health.DAMAGED:
                 # This node's data is wrong, so it has no valid snapshot to send. Step down, because
                 # its own repair may depend on that peer.
-                self.node.step_down()
+                self.node.step_down(f"its database is damaged, and node {peer} needs a snapshot")
             else:
                 self.io.send_snapshot(peer)
         if entries := ready.committed:

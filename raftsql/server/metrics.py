@@ -86,6 +86,12 @@ METRICS: Final = (
         "Time since the last message from a member (leader only)",
         ("peer",),
     ),
+    Spec(
+        "raft_peer_round_trip_seconds",
+        GAUGE,
+        "Time that a member took to respond to a recent heartbeat (leader only)",
+        ("peer",),
+    ),
     Spec("raft_elections_total", COUNTER, "Number of elections that this node has started"),
     Spec("raft_leader_changes_total", COUNTER, "Number of leader changes that this node has seen"),
     Spec("raft_log_compactions_total", COUNTER, "Number of Raft log compactions"),
@@ -300,6 +306,9 @@ def _raft_values(status: NodeStatus) -> dict[str, Any]:
         "raft_peer_lag_entries": {m.node_id: max(0, last - (m.match_index or 0)) for m in peers},
         "raft_peer_last_contact_seconds": {
             m.node_id: (m.last_contact_ms or 0) / 1000 for m in peers
+        },
+        "raft_peer_round_trip_seconds": {
+            m.node_id: m.round_trip_ms / 1000 for m in peers if m.round_trip_ms is not None
         },
         "database_wal_size_bytes": status.wal_bytes,
         "write_lock_held_seconds": holder.held_seconds if holder else 0,

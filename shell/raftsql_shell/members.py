@@ -11,7 +11,16 @@ from raftsql_shell.output import CommandError, confirm, pluralize
 
 Member: TypeAlias = MemberStatus
 
-MEMBER_COLUMNS: Final = ("node", "address", "role", "match", "version", "build", "last contact ms")
+MEMBER_COLUMNS: Final = (
+    "node",
+    "address",
+    "role",
+    "match",
+    "version",
+    "build",
+    "last contact ms",
+    "round trip ms",
+)
 
 SILENT_MS: Final = 1_000
 """The time without a message after which a member is presumed to be down."""
@@ -28,6 +37,7 @@ def member_rows(members: Sequence[Member]) -> list[Row]:
             member["version"],
             build_in(member["fingerprint"]),
             member["last_contact_ms"],
+            member["round_trip_ms"],
         )
         for member in members
     ]

@@ -138,7 +138,7 @@ class Replica:
 
     def _log_role_change(self, ready: Ready) -> None:
         assert ready.role_change is not None
-        role, term, leader = ready.role_change
+        role, term, leader, _ = ready.role_change
         of = f" of {leader}" if leader not in (0, self.id) else ""
         self._log_event(f"n{self.id} {role}@{term}{of}")
 

@@ -283,7 +283,7 @@ def test_only_voter_is_promotable() -> None:
 def test_reports_role_change_once() -> None:
     raft = make_node(1)
     ready = receive(raft, Heartbeat(2, 0, read_sequence=0), source=3)
-    assert ready.role_change == (RoleName.FOLLOWER, 2, 3)
+    assert ready.role_change == (RoleName.FOLLOWER, 2, 3, "")
     assert receive(raft, Heartbeat(2, 0, read_sequence=0), source=3).role_change is None
 
 

@@ -17,4 +17,4 @@ def test_role_names_are_stable() -> None:
 
 
 def test_role_change_is_a_tuple() -> None:
-    assert RoleChange(RoleName.LEADER, 3, 1) == ("leader", 3, 1)
+    assert RoleChange(RoleName.LEADER, 3, 1) == ("leader", 3, 1, "")

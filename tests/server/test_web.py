@@ -145,7 +145,11 @@ async def test_leader_reports_every_declared_metric(
             if "raftsql_" + spec.name.removesuffix("_total") not in families
         ]
         # These need a second member.
-        assert absent == ["raft_peer_lag_entries", "raft_peer_last_contact_seconds"]
+        assert absent == [
+            "raft_peer_lag_entries",
+            "raft_peer_last_contact_seconds",
+            "raft_peer_round_trip_seconds",
+        ]
         assert families["raftsql_raft_is_leader"].samples[0].value == 1
         assert families["raftsql_journal_sync_duration_seconds"].type == "histogram"
         assert families["raftsql_archive_age_seconds"].samples[0].value == 3

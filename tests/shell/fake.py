@@ -70,6 +70,7 @@ class Admin(AdminServicer):
                 "leader": node.number == self._server.leader,
                 "match_index": 40 + node.number,
                 "last_contact_ms": 0 if node.number == self._server.leader else 7,
+                "round_trip_ms": 0 if node.number == self._server.leader else 2,
             }
             for node in self._server.nodes
             if node.number not in self._server.removed

@@ -30,6 +30,7 @@ class MemberStatus(Struct):
     fingerprint: str | None
     max_cluster_version: int | None
     stuck: bool | None = None
+    round_trip_ms: int | None = None
 
 
 class WriteLockHolder(Struct):
@@ -177,6 +178,7 @@ def _members(loop: ReplicaLoop, status: Status) -> list[MemberStatus]:
                 fingerprint=release and release.fingerprint,
                 max_cluster_version=release and release.max_cluster_version,
                 stuck=loop.node.is_stuck if is_self else peer and peer.is_stuck,
+                round_trip_ms=0 if is_self else peer and peer.round_trip_ms,
             )
         )
     return members

@@ -88,6 +88,7 @@ def members(shell: Shell) -> None:
 
     `match` is the highest log index that the leader knows to be replicated on the member.
     `last contact` is the time since the leader last received a message from the member.
+    `round trip` is the time that the member took to respond to a recent heartbeat.
     """
     roster = shell.client.admin.roster()
     _show_members(shell, roster.members)
