@@ -142,7 +142,7 @@ class Cluster:
             return
         message = envelope.message
         self.record(envelope.source, envelope.target, type(message).__name__, message.term)
-        target.input(target.receive, envelope, None, None)
+        target.deliver(envelope)
 
     def send_snapshot(self, sender: Process, peer: NodeId) -> None:
         """Take a snapshot of the sender's state machine, and start sending it to a peer."""

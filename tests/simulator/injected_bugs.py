@@ -499,6 +499,11 @@ def lease_starts_at_response() -> list[Patch]:
     return [(Leader, "_confirm", confirm)]
 
 
+@injected_bug("CheckQuorum counts from when a heartbeat was sent, not from its response")
+def late_responses_ignored() -> list[Patch]:
+    return [(Leader, "_quorum_heard_at", lambda self: self.sequences.confirmed_at or 0)]
+
+
 def lease_without(*, drift: bool = False, transfer: bool = False) -> list[Patch]:
     """Make the lease ignore clock drift or leadership transfers."""
 

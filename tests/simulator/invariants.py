@@ -238,6 +238,21 @@ class Invariants:
             f"durable: {process.id} votes for {candidate} in term {term} before syncing"
         )
 
+    def leader_timed_out(self, process: Process) -> None:
+        """Check that a leader which has stepped down by itself has not heard from a quorum."""
+        node = process.node
+        assert node is not None
+        since = node.now - node.config.election_timeout_ms
+        voters = node.membership.voters
+        heard = [
+            voter
+            for voter in voters
+            if voter == node.id or process.responded_at.get((voter, node.term), since) > since
+        ]
+        assert len(heard) < majority(len(voters)), (
+            f"stable leader: node {node.id} steps down, but hears from {heard} of voters {voters}"
+        )
+
     def lost(self, entries: Sequence[Entry]) -> None:
         """Check that none of the entries removed from a disk is committed."""
         for entry in entries:

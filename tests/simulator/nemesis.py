@@ -22,7 +22,7 @@ from raftsql.raft.messages import HardState, NodeId
 from raftsql.raft.ready import ProposalDropped
 from tests.simulator.clients import ReadOperation, submit_read
 from tests.simulator.disk import Disk
-from tests.simulator.network import Link, one_way, two_way
+from tests.simulator.network import Link, SlowLink, one_way, two_way
 from tests.simulator.process import HUNG_DISK_US, Process
 from tests.simulator.timeline import MS
 
@@ -88,6 +88,7 @@ class Nemesis:
         sim.network.conditions = type(sim.network.conditions).healthy()
         for process in sim.alive():
             process.set_disk_speed(100)
+            process.set_backlog(0)
             process.resume()
             if not process.up:
                 process.start()
@@ -151,6 +152,17 @@ class Nemesis:
                 delay = self.rng.randrange(held_us)
                 self.sim.timeline.after(delay, process.input, process.unreachable, target)
 
+    def slow_links(self) -> None:
+        """Limit the bandwidth of a node's links, to a rate that suits the tiny entries."""
+        victim, network, pick = self._choose_victim(), self.sim.network, self.rng.choice
+        if victim is None:
+            return
+        for link in two_way([victim.id], self.sim.processes):
+            network.slow[link] = SlowLink(
+                pick([3_000, 30_000]), pick([1, 10, 75]) * MS, fragment_bytes=pick([8, 100])
+            )
+        self.sim.timeline.after(self._random_delay(500, 3000), network.slow.clear)
+
     def heal(self) -> None:
         """Restore all links."""
         self.sim.network.heal()
@@ -171,6 +183,13 @@ class Nemesis:
         if leader is not None and self.rng.random() < 0.4:
             return leader
         return self.rng.choice(up) if up else None
+
+    def backlog(self) -> None:
+        """Make a node read its messages later and later, while its timers run on time."""
+        victim = self._choose_victim()
+        if victim is not None:
+            victim.set_backlog(self._random_delay(100, 2000))
+            self.sim.timeline.after(self._random_delay(500, 4000), victim.set_backlog, 0)
 
     def crash(self) -> None:
         """Crash a node, and restart it after a random time."""

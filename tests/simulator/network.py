@@ -1,7 +1,8 @@
 """A simulated network that drops, delays, duplicates and reorders messages.
 
 A link is a directed (source, target) pair. A cut link drops its messages. A clogged link queues its
-messages until the link is unclogged. All randomness comes from the simulation's rng.
+messages until the link is unclogged. A slow link transmits one message at a time, and queues the
+others. All randomness comes from the simulation's rng.
 """
 
 from __future__ import annotations
@@ -10,10 +11,31 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
-from raftsql.raft.messages import Envelope, NodeId
+from msgspec.structs import replace
+
+from raftsql.cluster.fragments import MAX_BATCH_BYTES
+from raftsql.raft.messages import Append, Envelope, NodeId
 from tests.simulator.timeline import MS, Timeline
 
 Link = tuple[NodeId, NodeId]
+
+HEADER_BYTES = 40
+"""The size of a message without its entries."""
+
+
+@dataclass(slots=True)
+class SlowLink:
+    """A link with a limited bandwidth. Like TCP, it queues what it can't transmit yet."""
+
+    bytes_per_second: int
+    latency_us: int
+    fragment_bytes: int = MAX_BATCH_BYTES
+    free_at: int = 0
+
+    def transmit(self, size: int, now: int) -> int:
+        """Queue `size` bytes, and return the microseconds until they have arrived."""
+        self.free_at = max(self.free_at, now) + size * 1000 * MS // self.bytes_per_second
+        return self.free_at + self.latency_us - now
 
 
 @dataclass(slots=True)
@@ -45,7 +67,7 @@ class Network:
     """All links between nodes."""
 
     __slots__ = (
-        "conditions", "cut", "clogged", "sent", "lost",
+        "conditions", "cut", "clogged", "slow", "sent", "lost",
         "_timeline", "_rng", "_deliver", "_held", "_busy_until",
     )  # fmt: skip
 
@@ -55,6 +77,7 @@ class Network:
         self.conditions = NetworkConditions()
         self.cut: set[Link] = set()
         self.clogged: set[Link] = set()
+        self.slow: dict[Link, SlowLink] = {}
         self.sent = 0
         self.lost = 0
         self._timeline = timeline
@@ -74,10 +97,29 @@ class Network:
         if link in self.clogged:
             self._held.setdefault(link, []).append(envelope)
             return True
+        if link in self.slow:
+            self._transmit(link, envelope)
+            return True
         self._schedule_delivery(link, envelope)
         if conditions.duplicate and draw() < conditions.duplicate:
             self._schedule_delivery(link, envelope, straggler=True)
         return True
+
+    def _transmit(self, link: Link, envelope: Envelope) -> None:
+        """Send a message on a slow link. As in production, each fragment delivers the header."""
+        slow, message = self.slow[link], envelope.message
+
+        def queue(size: int, delivered: Envelope) -> None:
+            delay = slow.transmit(HEADER_BYTES + size, self._timeline.now)
+            self._timeline.after(delay, self._schedule_delivery, link, delivered)
+
+        size = 0
+        if isinstance(message, Append):
+            size = sum(len(entry.payload) for entry in message.entries)
+            while size > slow.fragment_bytes:
+                queue(slow.fragment_bytes, replace(envelope, message=replace(message, entries=())))
+                size -= slow.fragment_bytes
+        queue(size, envelope)
 
     def reaches(self, source: NodeId, target: NodeId) -> bool:
         """Return whether the link from `source` to `target` is intact, that is, not cut."""
@@ -117,7 +159,8 @@ class Network:
                 self._schedule_delivery(link, envelope)
 
     def heal(self) -> None:
-        """Restore all cut and clogged links."""
+        """Restore all cut, clogged and slow links."""
+        self.slow.clear()
         self.cut.clear()
         self.unclog()
 

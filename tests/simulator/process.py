@@ -17,8 +17,11 @@ from raftsql.raft.leader import Leader
 from raftsql.raft.log import Log
 from raftsql.raft.membership import Membership, majority
 from raftsql.raft.messages import (
+    AppendAccepted,
+    AppendRejected,
     Entry,
     Envelope,
+    HeartbeatResponse,
     InstallSnapshot,
     NodeId,
     Position,
@@ -109,6 +112,9 @@ class Process:
         self.granted_votes: set[NodeId] = set()
         """The nodes that granted a vote or pre-vote since this node last campaigned."""
         self.campaign_term = 0
+        self.responded_at: dict[tuple[NodeId, int], int] = {}
+        """This node's clock when it last read a response, by (sender, term)."""
+        self.set_backlog(0)
         self._reset_volatile()
 
     def _reset_volatile(self) -> None:
@@ -242,6 +248,18 @@ class Process:
     def _later(self, delay_us: int, call: Callable[..., None], *arguments: Any) -> None:
         self.timeline.after(delay_us, self.post, self.incarnation, call, *arguments)
 
+    def set_backlog(self, max_us: int) -> None:
+        """Let the time for which messages wait to be read grow gradually to `max_us`."""
+        self._max_backlog_us = max_us
+        self._backlog_since = self.timeline.now
+
+    def deliver(self, envelope: Envelope) -> None:
+        """Read a message from the network, after the backlog."""
+        if wait_us := min(self._max_backlog_us, self.timeline.now - self._backlog_since):
+            self._later(wait_us, self.receive, envelope, None, None)
+        else:
+            self.input(self.receive, envelope, None, None)
+
     def receive(
         self, envelope: Envelope, attached: StateMachine | None, sender: Process | None
     ) -> None:
@@ -255,6 +273,8 @@ class Process:
                 self._snapshot_senders[sender.id] = sender
         if isinstance(message, VoteResponse) and message.granted:
             self.granted_votes.add(envelope.source)
+        if isinstance(message, AppendAccepted | AppendRejected | HeartbeatResponse):
+            self.responded_at[envelope.source, message.term] = self.clock.now()
         node.step(envelope, self.clock.now())
 
     def write(self, waiter: WriteWaiter) -> None:
@@ -297,7 +317,10 @@ class Process:
 
     def _tick(self) -> None:
         assert self.node is not None
+        was_leader = self.leads
         self.node.tick(self.clock.now())
+        if was_leader and not self.leads:
+            self.sim.invariants.leader_timed_out(self)
 
     def _check_fitness(self) -> None:
         assert self.node is not None

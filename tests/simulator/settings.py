@@ -80,6 +80,8 @@ FAULTS = {
     "transfer_and_isolate": 5,
     "strand_writes": 6,
     "unreachable": 4,
+    "slow_links": 3,
+    "backlog": 3,
 }
 """The default weight of each fault. The names are methods of `Nemesis`."""
 

@@ -28,6 +28,7 @@ QUICK_BUGS = [
     "commits_old_terms_by_counting",
     "half_counts_as_majority",
     "hung_leader_stays",
+    "late_responses_ignored",
     "leader_counts_unsynced_entries",
     "lost_snapshot_stalls",
     "no_pre_vote",
