@@ -121,9 +121,10 @@ test-slow: $(STAMP) ## Run the part of test-full that is not in test
 test-nightly: ## Run everything that is not in test-full, which takes hours
 	$(MAKE) --keep-going $(NIGHTLY)
 
-# The flood tests run one at a time, because they assert that no election happens. So do the
-# quickstarts, whose compilers use every core, and the benchmarks, which run at a low priority.
-SERIAL := floods or quickstarts or benchmarks
+# The tests of floods and distant links run one at a time, because they assert that no election
+# happens. So do the quickstarts, whose compilers use every core, and the benchmarks, which run at a
+# low priority.
+SERIAL := floods or distant_links or quickstarts or benchmarks
 test-long: $(STAMP) ## Run the tests that are marked nightly (needs an idle machine and the network)
 	$(PYTEST) --tier nightly -k "$(SERIAL)"
 	$(PYTEST) $(PARALLEL) --tier nightly -k "not ($(SERIAL))"

@@ -75,9 +75,9 @@ def parse_options() -> argparse.Namespace:
     )
     add(
         "--network",
-        choices=["namespaces", "proxies"],
+        choices=["namespaces", "proxies", "regions"],
         default="",
-        help="Kind of network (default: namespaces if available)",
+        help="Kind of network (default: namespaces if available). Regions are 80 ms apart",
     )
     add("--inject", default="", metavar="BUG", help=f"Bug to inject: {', '.join(BUGS)}")
     add(

@@ -12,10 +12,11 @@ import os
 import socket
 import subprocess
 from contextlib import ExitStack, suppress
+from itertools import permutations
 from typing import Final
 
 from tests.faults.network import Link
-from tests.faults.packet_delay import DEVICE, PacketDelayer, run_in_namespace
+from tests.faults.packet_delay import DEVICE, Distance, PacketDelayer, run_in_namespace
 from tests.support.network_lock import changing_network
 
 COMMAND_S: Final = 10.0
@@ -38,7 +39,7 @@ class Namespaces:
 
     name = "namespaces"
 
-    def __init__(self) -> None:
+    def __init__(self, distance: Distance | None = None) -> None:
         """Create the bridge and two namespaces. Raise OSError if the host doesn't allow it."""
         if os.geteuid() != 0 or not os.access(DEVICE, os.R_OK | os.W_OK):
             raise OSError("network namespaces require root and access to /dev/net/tun")
@@ -52,7 +53,8 @@ class Namespaces:
         self._cut: set[Link] = set()
         self._loss_percent = 0
         self._delayed: set[Link] = set()
-        self._delayer = PacketDelayer()
+        self._is_distant = distance is not None
+        self._delayer = PacketDelayer(distance or Distance())
         try:
             run("ip", "netns", "add", self._hub)
             run("ip", "-n", self._hub, "-batch", "-", text=_BRIDGE)
@@ -62,6 +64,7 @@ class Namespaces:
             self._add(1)
             self._add(2)
             self._check_connectivity()
+            self._update_routes()
         except (OSError, subprocess.TimeoutExpired):
             self.close()
             raise
@@ -85,6 +88,7 @@ class Namespaces:
     def address(self, node: int) -> str:
         if node not in self._namespaces:
             self._add(node)
+            self._update_routes()
         return f"{self._host(node)}:{PORT}"
 
     def _add(self, node: int) -> None:
@@ -144,6 +148,12 @@ class Namespaces:
 
     def delay(self, links: set[Link], seconds: float) -> None:
         self._delayer.seconds = seconds
+        self._delayer.links = set(links)
+        self._update_routes()
+
+    def _update_routes(self) -> None:
+        """Route the distant and the delayed links through the TUN devices."""
+        links = set(permutations(self._namespaces, 2)) if self._is_distant else self._delayer.links
         for source in {source for source, _ in links}:
             if not self._delayer.has_device(source):
                 self._delayer.open(source, self._namespaces[source])

@@ -8,12 +8,15 @@ from contextlib import contextmanager
 
 from tests.faults.namespaces import Namespaces
 from tests.faults.network import Network
+from tests.faults.packet_delay import Distance
 from tests.faults.proxies import Proxies
 
 
 def _create(name: str) -> Network:
     if name == "proxies":
         return Proxies()
+    if name == "regions":
+        return Namespaces(Distance(round_trip_ms=80))
     try:
         return Namespaces()
     except (OSError, subprocess.TimeoutExpired):

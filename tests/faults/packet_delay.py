@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import heapq
+import math
 import os
 import random
 import select
@@ -19,7 +20,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
+
+from tests.faults.network import Link
 
 T = TypeVar("T")
 
@@ -33,13 +36,27 @@ JITTER: Final = 0.2
 """Random variation of each delay, as a fraction of the delay."""
 MAX_QUEUED_PACKETS: Final = 20_000
 """Maximum number of delayed packets. Further packets are dropped."""
+MAX_QUEUE_S: Final = 0.1
+"""Maximum time that a packet waits for a link's bandwidth. Further packets are dropped."""
+
+
+class Distance(NamedTuple):
+    """The permanent properties of every link between two nodes. Faults add to them."""
+
+    round_trip_ms: float = 0.0
+    megabits: float = math.inf
+    loss: float = 0.0
 
 
 class PacketDelayer:
     """The TUN devices of one network, and the thread that forwards packets between them."""
 
-    def __init__(self) -> None:
+    def __init__(self, distance: Distance) -> None:
         self.seconds = 0.0
+        self.links: set[Link] = set()
+        """The links that a fault delays by `seconds`."""
+        self._distance = distance
+        self._free_at: dict[Link, float] = {}
         self.targets: dict[str, int] = {}
         """The node ID for each destination address."""
         self._devices: dict[int, int] = {}
@@ -55,7 +72,7 @@ class PacketDelayer:
     def open(self, node: int, namespace: str) -> None:
         """Create a TUN device in a node's namespace."""
         device = run_in_namespace(namespace, _device)
-        up = ["ip", "-n", namespace, "link", "set", "delay", "up"]
+        up = ["ip", "-n", namespace, "link", "set", "delay", "txqueuelen", "5000", "up"]
         subprocess.run(up, check=True, timeout=10)
         self._devices[node] = device
         if self._thread is None:
@@ -71,22 +88,27 @@ class PacketDelayer:
                 with suppress(OSError):
                     os.write(device, packet)
             timeout = min(0.05, max(0.0, self._queue[0][0] - now)) if self._queue else 0.05
-            devices = list(self._devices.values())
-            for device in select.select(devices, [], [], timeout)[0]:
+            sources = {device: node for node, device in list(self._devices.items())}
+            for device in select.select(sources, [], [], timeout)[0]:
                 with suppress(OSError):
                     number += 1
-                    self._enqueue(number, os.read(device, MAX_PACKET_BYTES))
+                    self._enqueue(number, sources[device], os.read(device, MAX_PACKET_BYTES))
 
-    def _enqueue(self, number: int, packet: bytes) -> None:
+    def _enqueue(self, number: int, source: int, packet: bytes) -> None:
         if packet[0] >> 4 != 4 or len(self._queue) >= MAX_QUEUED_PACKETS:
             return
         target = self.targets.get(".".join(map(str, packet[16:20])))
         if target is None:
             return
-        delay = self.seconds * self._rng.uniform(1 - JITTER, 1 + JITTER)
-        heapq.heappush(
-            self._queue, (time.monotonic() + delay, number, self._devices[target], packet)
-        )
+        link, distance, now = (source, target), self._distance, time.monotonic()
+        start = max(now, self._free_at.get(link, now))
+        if start - now > MAX_QUEUE_S or self._rng.random() < distance.loss:
+            return
+        self._free_at[link] = start + 8 * len(packet) / (distance.megabits * 1e6)
+        due = self._free_at[link] + distance.round_trip_ms / 2000
+        if link in self.links:
+            due += self.seconds * self._rng.uniform(1 - JITTER, 1 + JITTER)
+        heapq.heappush(self._queue, (due, number, self._devices[target], packet))
 
     def close(self) -> None:
         """Stop the thread, and close the devices, which removes them."""
