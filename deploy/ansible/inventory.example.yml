@@ -3,8 +3,11 @@ raftsql:
   # Clients and other nodes connect to these names. If SSH needs another one, set ansible_host.
   hosts:
     10.0.0.1:
+      # raftsql_host_settings: {priority: 1} # Leads whenever it can. See docs/operations/regions.md.
     10.0.0.2:
     10.0.0.3:
+    # 10.1.0.1:
+    #   raftsql_host_settings: {learner: true} # Has all data, but doesn't vote.
   vars:
     ansible_user: root # Or a user who may run sudo.
     ansible_python_interpreter: /usr/bin/python3 # The nodes run on this Python too.

@@ -24,11 +24,11 @@
       ansible.builtin.assert:
         that: reserved == []
         fail_msg: >-
-          Remove {{ reserved | join(', ') }} from raftsql_settings. The playbook sets that itself.
+          Remove {{ reserved | join(', ') }} from the inventory's settings. The playbook sets that itself.
           To bind other addresses, set raftsql_listen or raftsql_monitoring_listen.
         quiet: true
       vars:
-        reserved: "{{ raftsql_settings | default({}) | list | intersect(default_settings | list) }}"
+        reserved: "{{ chosen_settings | list | intersect(default_settings | list) }}"
 
     - name: Check that the service can see its directories
       ansible.builtin.assert:

@@ -38,7 +38,9 @@ default_settings:
   tls_cert: /etc/raftsql/node.crt
   tls_key: /etc/raftsql/node.key
   tls_ca: /etc/raftsql/ca.crt
-settings: "{{ default_settings | combine(raftsql_settings | default({})) }}"
+# A host's own raftsql_settings would replace the group's, and silently drop the archive.
+chosen_settings: "{{ raftsql_settings | default({}) | combine(raftsql_host_settings | default({})) }}"
+settings: "{{ default_settings | combine(chosen_settings) }}"
 
 archive_to: "{{ settings.archive_to | default('') }}"
 archive_dir: >-

@@ -95,6 +95,17 @@ def test_chart_has_version_of_package() -> None:
 
 
 @needs_helm
+def test_nodes_prefer_different_machines_and_zones() -> None:
+    template = node_template(render("replicas=3"))
+    (preferences,) = template["spec"]["affinity"]["podAntiAffinity"].values()
+    terms = [preference["podAffinityTerm"] for preference in preferences]
+    assert [term["topologyKey"].split("/")[1] for term in terms] == ["hostname", "zone"]
+    for term in terms:
+        labels = term["labelSelector"]["matchLabels"]
+        assert labels.items() <= template["metadata"]["labels"].items()
+
+
+@needs_helm
 def test_nodes_get_valid_settings_and_files(tmp_path: Path) -> None:
     objects = render(
         f"{EVERYTHING},replicas=5,settings.log_format=text,settings.max_log_bytes=536870913"

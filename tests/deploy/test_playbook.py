@@ -21,7 +21,10 @@ ANSIBLE = Path(__file__).parents[2] / "deploy/ansible"
 STEPS = runpy.run_path(str(ANSIBLE / "steps.py"))
 
 HOSTS = {
-    "10.0.0.1": {"raftsql_settings": {"archive_to": "s3://bucket/archive"}},
+    "10.0.0.1": {
+        "raftsql_settings": {"archive_to": "s3://bucket/archive"},
+        "raftsql_host_settings": {"learner": True},
+    },
     "fd00::1": {"raftsql_settings": {"archive_to": "file:///mnt/my%20archive"}},
     "named": {"raftsql_settings": {"archive_to": "/mnt/a", "audit_log": "/var/log/b/audit"}},
     "behind-nat": {"raftsql_listen": "10.0.0.2"},
@@ -60,6 +63,12 @@ def rendered(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     )
     assert result.returncode == 0, result.stdout + result.stderr
     return yaml.safe_load((directory / "files").read_text())
+
+
+@pytest.mark.slow
+def test_host_settings_add_to_common_settings(rendered: dict[str, list[str]]) -> None:
+    settings = tomllib.loads(rendered["10.0.0.1"][0])
+    assert (settings["learner"], settings["archive_to"]) == (True, "s3://bucket/archive")
 
 
 @pytest.mark.slow

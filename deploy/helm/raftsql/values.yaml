@@ -92,5 +92,5 @@ priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
-# By default, the pods prefer different machines.
+# By default, the pods prefer different machines and zones.
 affinity: {}

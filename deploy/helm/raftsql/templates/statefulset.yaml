@@ -33,11 +33,13 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
             - weight: 100
               podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
+                topologyKey: {{ . }}
                 labelSelector:
-                  matchLabels: {{- include "raftsql.nodeLabels" . | nindent 20 }}
+                  matchLabels: {{- include "raftsql.nodeLabels" $ | nindent 20 }}
+            {{- end }}
       {{- end }}
       containers:
         - {{- include "raftsql.container" . | nindent 10 }}
