@@ -333,7 +333,7 @@ class TaskResponse(_message.Message):
     def __init__(self, accepted: bool = ..., problem: _Optional[str] = ...) -> None: ...
 
 class Introduction(_message.Message):
-    __slots__ = ("cluster", "node", "identity", "address", "fingerprint", "expects", "leader", "clock_ms", "caller_removed")
+    __slots__ = ("cluster", "node", "identity", "address", "fingerprint", "expects", "leader", "clock_ms", "caller_removed", "learner")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
@@ -343,6 +343,7 @@ class Introduction(_message.Message):
     LEADER_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     CALLER_REMOVED_FIELD_NUMBER: _ClassVar[int]
+    LEARNER_FIELD_NUMBER: _ClassVar[int]
     cluster: int
     node: int
     identity: str
@@ -352,7 +353,8 @@ class Introduction(_message.Message):
     leader: str
     clock_ms: int
     caller_removed: bool
-    def __init__(self, cluster: _Optional[int] = ..., node: _Optional[int] = ..., identity: _Optional[str] = ..., address: _Optional[str] = ..., fingerprint: _Optional[str] = ..., expects: _Optional[int] = ..., leader: _Optional[str] = ..., clock_ms: _Optional[int] = ..., caller_removed: bool = ...) -> None: ...
+    learner: bool
+    def __init__(self, cluster: _Optional[int] = ..., node: _Optional[int] = ..., identity: _Optional[str] = ..., address: _Optional[str] = ..., fingerprint: _Optional[str] = ..., expects: _Optional[int] = ..., leader: _Optional[str] = ..., clock_ms: _Optional[int] = ..., caller_removed: bool = ..., learner: bool = ...) -> None: ...
 
 class JoinRequest(_message.Message):
     __slots__ = ("hello", "learner", "priority")

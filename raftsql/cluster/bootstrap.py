@@ -279,8 +279,11 @@ class Bootstrap:
         node_ids = [peer.node for peer in waiting if peer.node]
         if me.node and me.node in node_ids:
             raise JoinError(f"two nodes were started with --node-id {me.node}")
-        rank = (me.node or UNASSIGNED_RANK, me.identity)
-        return all(rank < (peer.node or UNASSIGNED_RANK, peer.identity) for peer in waiting)
+        # Learners rank last, because the node that bootstraps becomes a voter.
+        rank = (settings.learner, me.node or UNASSIGNED_RANK, me.identity)
+        return all(
+            rank < (peer.learner, peer.node or UNASSIGNED_RANK, peer.identity) for peer in waiting
+        )
 
     async def _ask_to_join(self, member: wire.Introduction) -> NodeId:
         """Ask the leader to add this node.

@@ -312,6 +312,7 @@ class Peers:
             expects=self._bootstrap.expects,
             leader=self._leader_address(),
             clock_ms=wall_ms(),
+            learner=self._settings.learner,
         )
 
     def _leader_address(self) -> str:

@@ -64,6 +64,13 @@ def test_exactly_one_waiting_node_bootstraps(tmp_path: Path, numbers: tuple[int,
         assert bootstrappers[0].me.node == min(numbers)
 
 
+def test_learner_leaves_bootstrapping_to_voter(tmp_path: Path) -> None:
+    learner = waiting_node(tmp_path, 1, "--node-id", "1", "--learner")
+    two, three = (waiting_node(tmp_path, n, "--node-id", str(n)) for n in (2, 3))
+    assert not learner._may_bootstrap([introduction(two), introduction(three)])
+    assert two._may_bootstrap([introduction(learner, learner=True), introduction(three)])
+
+
 def test_does_not_bootstrap_before_all_nodes_respond(tmp_path: Path) -> None:
     nodes = [waiting_node(tmp_path, number) for number in (1, 2, 3)]
     for one, other in itertools.permutations(nodes, 2):
