@@ -259,6 +259,8 @@ async def verify(
     for member in checksums:
         if member.corrupted:
             log.error("node %d is corrupted: %s", member.node, member.problem)
+        elif member.problem:
+            log.warning("node %d was not verified: %s", member.node, member.problem)
     if database.repair.corruption is not None:
         asyncio.get_running_loop().call_later(
             STOP_SECONDS, database.repair.report_corruption, database.repair.corruption

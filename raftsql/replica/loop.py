@@ -46,6 +46,7 @@ from raftsql.replica.checkpoints.rules import Phase, Sample
 from raftsql.replica.checkpoints.runner import CheckpointRunner
 from raftsql.replica.cluster_clock import ClusterClock
 from raftsql.replica.executor import SerialExecutor
+from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.files.compaction import LogCompaction
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
 from raftsql.replica.files.install import CLEAN_SECONDS, DatabaseInstaller, FetchedSnapshot
@@ -143,10 +144,12 @@ class ReplicaLoop:
             stores, node, self._journal, self.node_metrics, replica.saved
         )
         self.watches = Watches(stores, replica, slices, self.read_failed)
+        background_jobs = BackgroundJobs()
         self.checkpoint_runner = CheckpointRunner(
             CheckpointJobs(stores.database, lambda: stores.machine, Disk()),
             database,
             self.read_executor.pool,
+            background_jobs,
             now_ms=now_ms,
             fail=self.fail,
         )
@@ -160,6 +163,7 @@ class ReplicaLoop:
             replica.condition,
             database,
             self.checkpoint_runner.jobs,
+            background_jobs,
             fetch=self._fetch_restore,
             fail=self.fail,
         )

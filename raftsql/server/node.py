@@ -355,6 +355,8 @@ class NodeServer:
         status.unready_reason = self.unready_reason() or None
         status.ready = status.unready_reason is None
         status.problems = self.health.problems()
+        if self.database is not None:
+            status.problems += self.database.files.problems()
         status.uptime_seconds = round(time.time() - self.started_at)
         status.http = self.settings.http or None
         status.console = self.console_url() or None

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftsql.auth.tls import Certificates
+from raftsql.backup.backups import BackupError, Backups
 from raftsql.databases.control import summarize
+from raftsql.engine.files import checksum, snapshot
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.database import LogLimits
+from raftsql.replica.files.background_jobs import Scan
 from raftsql.server import health
 from raftsql.server.node import NodeServer, Tls
+from raftsql.sql.commands import CommandKind, Statement, encode
 from tests.support.archive import archive_flags
 from tests.support.certificates import Authority
 from tests.support.server import create_server, loop_of, running, wait_until_leader
@@ -85,7 +90,7 @@ async def test_reports_large_wal_that_a_reader_keeps_from_restarting(
     loop.checkpoints.record(rules.Restart.BLOCKED, loop.now_ms())
     assert not overdue_after(server, 15)
     monkeypatch.setattr(loop.machine, "wal_bytes", 2 * rules.LARGE_WAL_BYTES)
-    with loop.installer.jobs.run():  # A backup may take as long as it needs.
+    with loop.installer.jobs.run():  # A backup may hold the WAL up to its hard bound.
         assert not overdue_after(server, 15)
     assert overdue_after(server, 15) == {"checkpoint"}
     loop.checkpoints.record(rules.Restart.DONE, loop.now_ms())
@@ -145,3 +150,70 @@ async def test_only_restart_after_a_failure_is_unplanned(tmp_path: Path) -> None
             assert f"\nraftsql_unplanned_restart {expected}.0" in server.metrics()
             if fails:
                 loop_of(server).fail(OSError("injected"))
+
+
+def partial_copies(directory: Path) -> list[Path]:
+    return [*directory.rglob("*.copy"), *directory.rglob("*.part")]
+
+
+async def error_of_verification(server: NodeServer) -> str:
+    return (await server.admin.verify(60, throttled=True))["nodes"][0]["problem"] or ""
+
+
+async def error_of_backup(server: NodeServer) -> str:
+    try:
+        async with Backups(server.database).temporary_copy():
+            return ""
+    except BackupError as error:
+        return str(error)
+
+
+async def error_of_snapshot(server: NodeServer) -> str:
+    try:
+        await server.database.snapshots.create()
+    except OSError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize("error_of", [error_of_verification, error_of_backup, error_of_snapshot])
+async def test_reports_job_that_keeps_reaching_hard_bound_of_wal(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    error_of: Callable[[NodeServer], Awaitable[str]],
+) -> None:
+    monkeypatch.setattr(checksum, "STEP_BYTES", 1)
+    monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 1)
+    monkeypatch.setattr(rules.Sample, "bound_bytes", 0)
+    step = Scan.step
+    is_scanning = threading.Event()
+
+    def endless_step(scan: Scan, fraction: float, **_: float) -> None:
+        is_scanning.set()
+        while True:
+            step(scan, fraction)
+            time.sleep(0.01)
+
+    async def write(sql: str) -> None:
+        await server.database.propose(CommandKind.WRITE, encode(Statement(sql)), 60)
+
+    async with running(tmp_path) as server:
+        await wait_until_leader(server)
+        await write("CREATE TABLE t AS SELECT 1")
+        with (
+            patch.object(Scan, "step", endless_step),
+            patch.multiple(rules, MAX_WAL_BYTES=0, RETRY_MS=0, FINISH_MS=0, GAP_GROWTH=1),
+        ):
+            for _ in range(2):
+                assert not server.status().problems
+                is_scanning.clear()
+                job = asyncio.ensure_future(error_of(server))
+                await until(is_scanning.is_set)
+                await write("INSERT INTO t VALUES (2)")
+                assert "MiB free" in await asyncio.wait_for(job, 30)
+            await until(lambda: loop_of(server).checkpoints.blockage is None)
+        (problem,) = server.status().problems
+        assert "MiB free" in problem
+        assert not partial_copies(tmp_path)
+        assert not await error_of(server)
+        assert not server.status().problems

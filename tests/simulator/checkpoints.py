@@ -3,6 +3,7 @@
 A seed chooses the writes, the threads' speed, the read views and the faults. The checks are:
 
 - The WAL stays bounded, except while something that the node can't end is in the way.
+- A scan, such as a backup, gives up only at the hard bound, and only after it was told to hurry.
 - Every gap ends, and checkpoints resume after every fault but a failed sync.
 - A position that is reported as durable survives a power loss, also after a failed sync.
 - A partly fetched result has exactly the rows of its snapshot. Only the WAL's hard bound or the
@@ -31,6 +32,8 @@ from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.checkpoints.compactor import Compactor
 from raftsql.replica.checkpoints.rules import Copied, Result
+from raftsql.replica.files.background_jobs import Purpose
+from raftsql.replica.files.file_store import NoSpace
 from raftsql.replica.requests import Read
 from raftsql_common.frames import decode_rows
 from tests.engine.power_loss import PowerDisk, PowerVFS
@@ -74,7 +77,7 @@ class Simulation(CheckpointedNode):
         self.events: Counter[str] = Counter()
         self.durable = 0
         self.excused_bytes = 0
-        """The size of the current WAL when a backup, a lock or a long write was last in the way."""
+        """The size of the current WAL when something that may hold it was last in the way."""
         self.activities: list[Activity] = []
         self.rates = {
             self.short_transaction: rng.choice([0, 0.05, 0.5, 0.5]),
@@ -89,6 +92,8 @@ class Simulation(CheckpointedNode):
         self.activities = [self.writes()]
         if self.chance(0.6):  # Faults excuse or undo much of the WAL's growth.
             self.activities.append(self.faults())
+        elif self.room_bytes == 2 * BOUND_BYTES:
+            self.activities.append(self.scan())
         for _ in range(TICKS):
             self.activities += [new() for new, rate in self.rates.items() if self.chance(rate)]
             self.activities = [each for each in self.activities if next(each, True) is None]
@@ -194,11 +199,32 @@ class Simulation(CheckpointedNode):
     def faults(self) -> Activity:
         while True:
             yield from self.wait(200)
-            fault = self.rng.choice([self.backup, self.busy_database, self.replacement])
+            fault = self.rng.choice(
+                [self.scan, self.other_program, self.busy_database, self.replacement]
+            )
             self.events[fault.__name__] += 1
             yield from fault()
 
-    def backup(self) -> Activity:
+    def scan(self) -> Activity:
+        """Hold a read view as a verification, a backup or a snapshot does."""
+        jobs = self.background_jobs
+        bound = rules.Sample(room_bytes=self.room_bytes).bound_bytes
+        steps = self.rng.randint(1, TICKS)
+        try:
+            with (
+                jobs.scan(Purpose.COPY) as scan,
+                closing(open_connection(self.path, ConnectionKind.SERVICE)) as connection,
+            ):
+                connection.execute("BEGIN; SELECT n FROM t").fetchall()
+                for step in range(steps):
+                    yield from self.obstruct(1) if bound > BOUND_BYTES else self.wait(3)
+                    assert jobs.must_hurry.is_set() or jobs.wal_bytes < bound / 2, "no hurry"
+                    scan.step(step / steps)
+        except NoSpace:
+            assert scan.evicted_at_bytes > bound, "a scan gave up below the hard bound"
+            self.events["evicted scans"] += 1
+
+    def other_program(self) -> Activity:
         with closing(open_connection(self.path, ConnectionKind.SERVICE)) as connection:
             connection.execute("BEGIN; SELECT n FROM t").fetchall()
             yield from self.obstruct(120)

@@ -10,6 +10,7 @@ import pytest
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.checkpoints.rules import Checkpoints, Progress, Result, Sample
+from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.reads.worker_pool import WorkerPool
 from tests.engine.power_loss import PowerDisk
 from tests.simulator.checkpoints import simulate
@@ -33,6 +34,8 @@ BUGS = {
     "progress-not-recorded": (Checkpoints, "_progress", fixed(Progress()), "not bounded"),
     "gap-never-times-out": (rules, "MAX_GAP_MS", inf, "gap has not ended"),
     "no-hard-bound": (Sample, "bound_bytes", 1 << 60, "not bounded"),
+    "scans-not-evicted": (BackgroundJobs, "evict", lambda _: None, "not bounded"),
+    "scans-never-hurry": (rules, "HURRY_FRACTION", inf, "no hurry"),
     "results-not-stored": (WorkerPool, "store_results", lambda *_, **__: None, "not bounded"),
     "held-wal-not-synced": (PowerDisk, "sync_open_file", lambda *_: None, "not durable"),
     "failed-sync-retried": (CheckpointJobs, "_has_failed", fixed(False), "durable"),

@@ -13,6 +13,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.snapshot import Disk
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.checkpoints.rules import Checkpoints, Phase, Result, Sample
+from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.files.disk_space import wal_file_bytes
 from tests.simulator.timeline import MS, Timeline
 from tests.support.engine import store_position
@@ -86,7 +87,8 @@ class CheckpointedNode:
         self.room_bytes = 1 << 40
         self.readers = Readers(path)
         self.jobs = CheckpointJobs(path, lambda: self.machine, disk)
-        self.checkpoints = Checkpoints(self, self.readers.pool)
+        self.background_jobs = BackgroundJobs()
+        self.checkpoints = Checkpoints(self, self.readers.pool, self.background_jobs)
         self.checkpoint_thread = Thread(self.timeline, job_ms)
         self.writer_thread = Thread(self.timeline, job_ms)
 

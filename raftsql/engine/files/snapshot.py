@@ -74,7 +74,8 @@ def copy(
         if isinstance(error, apsw.Error) and is_checksum_failure(error):
             raise DatabaseCorrupted(path, error) from error
         if isinstance(error, apsw.Error | OSError):
-            raise OSError(f"cannot copy the database: {error}") from error
+            kind = type(error) if isinstance(error, OSError) else OSError
+            raise kind(f"cannot copy the database: {error}") from error
         raise
     return meta
 

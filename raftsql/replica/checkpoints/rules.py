@@ -16,7 +16,8 @@ The restart also needs a moment without read views. While the WAL is small, they
    was blocked. Once that part is large, the node makes a *gap*: new read views wait, the open ones
    get a moment to finish, and the rest are closed. That ends only work that can be retried. One
    long read view wastes nothing, because no checkpoint gets past it.
-3. Once the WAL exceeds its hard bound, the node makes a gap that closes every read view.
+3. Once the WAL exceeds its hard bound, the node makes a gap that closes every read view. That
+   includes the views of its own jobs, such as a backup. They stop throttling themselves earlier.
 """
 
 from __future__ import annotations
@@ -50,6 +51,9 @@ STORED_RATIO: Final = 4
 
 MIN_BOUND_BYTES: Final = 32 << 20
 """The WAL's hard bound on a disk that has no room."""
+
+HURRY_FRACTION: Final = 0.25
+"""The part of the hard bound above which the node's own jobs run at full speed."""
 
 MAX_WASTED_BYTES: Final = 512 << 20
 """Size of the WAL's wasted part above which the node makes a gap."""
@@ -156,6 +160,14 @@ class ReadViews(Protocol):
     def evict(self, reason: str) -> int: ...
 
 
+class OwnViews(Protocol):
+    """The read views of the node's own jobs. `BackgroundJobs` documents the methods."""
+
+    def report_wal(self, wal_bytes: int, *, must_hurry: bool) -> None: ...
+
+    def evict(self) -> None: ...
+
+
 @dataclass
 class Blockage:
     """The restarts of the current WAL that read views have prevented."""
@@ -174,9 +186,10 @@ class Blockage:
 class Checkpoints:
     """The state machine. Its inputs are `tick`, `apply_submitted`, `finished` and `record`."""
 
-    def __init__(self, threads: Threads, views: ReadViews) -> None:
+    def __init__(self, threads: Threads, views: ReadViews, own_views: OwnViews) -> None:
         self._threads = threads
         self._views = views
+        self._own_views = own_views
         self.phase = Phase.IDLE
         self.blockage: Blockage | None = None
         self.gap_began_ms: int | None = None
@@ -197,6 +210,8 @@ class Checkpoints:
         if sample.wal_bytes < self._sample.wal_bytes:
             self._unblock()  # SQLite has restarted the WAL by itself, or the database is new.
         self._sample = sample
+        must_hurry = sample.wal_bytes > HURRY_FRACTION * sample.bound_bytes
+        self._own_views.report_wal(sample.wal_bytes, must_hurry=must_hurry)
         self.synced_bytes = min(self.synced_bytes, sample.wal_bytes)
         if self.gap_began_ms is not None:
             self._continue_gap(now_ms - self.gap_began_ms)
@@ -310,6 +325,7 @@ class Checkpoints:
         size = self._sample.wal_bytes >> 20
         if self._sample.wal_bytes > self._sample.bound_bytes:
             reason = f"the WAL has grown to {size} MiB, and the node's disk has no room for more"
+            self._own_views.evict()
         elif self._views.has_unstored_results:
             return  # A result can't be retried, and closing only the others would gain nothing.
         else:

@@ -8,7 +8,14 @@ from functools import partial
 from typing import TypeVar
 
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
-from raftsql.replica.checkpoints.rules import Checkpoints, Copied, Phase, ReadViews, Result
+from raftsql.replica.checkpoints.rules import (
+    Checkpoints,
+    Copied,
+    OwnViews,
+    Phase,
+    ReadViews,
+    Result,
+)
 from raftsql.replica.executor import SerialExecutor
 from raftsql.util.threads import JobThread
 
@@ -23,12 +30,13 @@ class CheckpointRunner:
         jobs: CheckpointJobs,
         writer_thread: SerialExecutor,
         views: ReadViews,
+        own_views: OwnViews,
         *,
         now_ms: Callable[[], int],
         fail: Callable[[BaseException], None],
     ) -> None:
         self.jobs = jobs
-        self.checkpoints = Checkpoints(self, views)
+        self.checkpoints = Checkpoints(self, views, own_views)
         self._writer_thread = writer_thread
         self._now_ms = now_ms
         self._fail = fail

@@ -3,6 +3,9 @@
 The database file must not be replaced while such a job has it open. Jobs therefore work in short
 steps and check for cancellation between steps. `BackgroundJobs.close` cancels the running jobs,
 waits for them, and rejects new ones.
+
+A job that reads the whole database is a `Scan`. Its read view makes the WAL grow while clients
+write, so `checkpoints/rules.py` first makes it hurry, and evicts it at the WAL's hard bound.
 """
 
 from __future__ import annotations
@@ -14,31 +17,93 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
 
 from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
-from raftsql.engine.files.checksum import Checksum, checksum_file
+from raftsql.engine.files.checksum import STEP_BYTES, Checksum, checksum_file
 from raftsql.raft.messages import Position
+from raftsql.replica.files.file_store import NoSpace
 from raftsql.util.threads import JobThread
 
 CLOSE_SECONDS: Final = 10.0
 """Maximum time to wait for cancelled jobs to stop. A step normally takes milliseconds."""
+
+PROBLEM_SECONDS: Final = 2 * 3600.0
+"""The time for which a repeated lack of space remains a problem if no further attempt follows."""
+
+MIN_FRACTION: Final = 0.01
+"""The least progress from which a scan extrapolates the space that it needs."""
 
 
 class JobCancelled(Exception):
     """A background job was cancelled because the database is being replaced."""
 
 
+class Purpose(StrEnum):
+    """Why a scan reads the database. The values appear in the status."""
+
+    VERIFICATION = "verification"
+    COPY = "copying the database for a backup or a snapshot"
+
+
+class _Shortage(NamedTuple):
+    """A scan's failure for lack of disk space."""
+
+    message: str
+    at: float
+    is_repeated: bool
+
+
+class Scan:
+    """A job that holds one read view while it reads the whole database."""
+
+    def __init__(self, jobs: BackgroundJobs, output_bytes: int) -> None:
+        self._jobs = jobs
+        self._output_bytes = output_bytes
+        self._first_wal_bytes = jobs.wal_bytes
+        self.evicted_at_bytes: int | None = None
+        """The WAL's size when the scan was told to give up, if it was."""
+
+    def step(self, fraction: float, *, pause_seconds: float = 0.0) -> None:
+        """End a step, after which about `fraction` of the work is done. Pause if the WAL allows it.
+
+        Raises:
+            JobCancelled: The database is being replaced.
+            NoSpace: The WAL has exceeded its hard bound.
+        """
+        self._jobs.check()
+        if (wal_bytes := self.evicted_at_bytes) is not None:
+            raise NoSpace(
+                f"writes have grown the WAL to {wal_bytes >> 20} MiB meanwhile, and the node's disk"
+                " has no room for more. At this rate, the database needs about"
+                f" {self._needed_bytes(wal_bytes, fraction) >> 20} MiB free beyond the reserve."
+                " Add disk space, or try again when there are fewer writes"
+            )
+        if pause_seconds:
+            self._jobs.must_hurry.wait(pause_seconds)
+
+    def _needed_bytes(self, wal_bytes: int, fraction: float) -> int:
+        growth = max(wal_bytes - self._first_wal_bytes, 0)
+        to_come = growth * max(1 - fraction, 0) / max(fraction, MIN_FRACTION)
+        # A WAL at its hard bound leaves twice its size free.
+        return self._output_bytes + 3 * round(wal_bytes + to_come)
+
+
 class BackgroundJobs:
-    """A thread-safe count of the jobs that have the database file open."""
+    """The jobs that have the database file open. The methods are thread-safe."""
 
     def __init__(self) -> None:
         self._running = 0
         self._changed = threading.Condition()
         self._closed = False
+        self._scans: set[Scan] = set()
+        self._shortages: dict[Purpose, _Shortage] = {}
+        self.wal_bytes = 0
+        self.must_hurry = threading.Event()
 
     @property
     def is_idle(self) -> bool:
@@ -48,7 +113,7 @@ class BackgroundJobs:
     def run(self) -> Iterator[None]:
         """Register a job for the `with` block.
 
-        The job must close the database file before leaving.
+        The job must close the database file before leaving. A long read view needs `scan` instead.
         """
         with self._changed:
             self.check()
@@ -60,11 +125,52 @@ class BackgroundJobs:
                 self._running -= 1
                 self._changed.notify_all()
 
-    def check(self) -> None:
-        """Raise `JobCancelled` if the jobs were cancelled.
+    @contextmanager
+    def scan(self, purpose: Purpose, *, output_bytes: int = 0) -> Iterator[Scan]:
+        """Like `run`, for a job that reads the whole database, and writes `output_bytes`."""
+        scan = Scan(self, output_bytes)
+        with self._changed:
+            self._scans.add(scan)
+        try:
+            with self.run():
+                yield scan
+        except NoSpace as error:
+            with self._changed:
+                is_repeated = purpose in self._shortages
+                self._shortages[purpose] = _Shortage(str(error), time.monotonic(), is_repeated)
+            raise
+        else:
+            with self._changed:
+                self._shortages.pop(purpose, None)
+        finally:
+            with self._changed:
+                self._scans.remove(scan)
 
-        Each job calls this method between steps.
-        """
+    def report_wal(self, wal_bytes: int, *, must_hurry: bool) -> None:
+        """Note the WAL's size, and whether scans must skip their pauses."""
+        self.wal_bytes = wal_bytes
+        if must_hurry:
+            self.must_hurry.set()
+        else:
+            self.must_hurry.clear()
+
+    def evict(self) -> None:
+        """Make the running scans give up at their next step."""
+        with self._changed:
+            for scan in self._scans:
+                scan.evicted_at_bytes = self.wal_bytes
+
+    def problems(self) -> list[str]:
+        """Describe the scans that keep failing for lack of disk space."""
+        with self._changed:
+            return [
+                f"{purpose} keeps failing: {shortage.message}"
+                for purpose, shortage in self._shortages.items()
+                if shortage.is_repeated and time.monotonic() - shortage.at < PROBLEM_SECONDS
+            ]
+
+    def check(self) -> None:
+        """Raise `JobCancelled` if the jobs were cancelled."""
         if self._closed:
             raise JobCancelled("the database is being replaced; try again")
 
@@ -156,6 +262,7 @@ class Checksums:
         self, path: Path, index: int, opened: threading.Event, throttled: bool
     ) -> Checksum:
         began = time.thread_time()
+        hashed_bytes = 0
 
         def begun(position: Position) -> None:
             assert position.index == index, (
@@ -164,16 +271,17 @@ class Checksums:
             opened.set()
 
         def between() -> None:
-            nonlocal began
-            self._jobs.check()
+            nonlocal began, hashed_bytes
             if self._stopped:
                 raise NoChecksum("the node is shutting down")
-            if throttled:
-                time.sleep(THROTTLE_RATIO * (time.thread_time() - began))
+            hashed_bytes += STEP_BYTES
+            pause = THROTTLE_RATIO * (time.thread_time() - began) if throttled else 0.0
+            scan.step(hashed_bytes / file_bytes, pause_seconds=pause)
             began = time.thread_time()
 
         try:
-            with self._jobs.run():
+            with self._jobs.scan(Purpose.VERIFICATION) as scan:
+                file_bytes = max(path.stat().st_size, STEP_BYTES)
                 return checksum_file(path, begun, between, cluster=True)
         except DatabaseCorrupted as error:
             self.corruption = error

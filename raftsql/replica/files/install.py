@@ -30,7 +30,7 @@ from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.checkpoints.writeback import freed_in_background
 from raftsql.replica.condition import Condition, Limitation
 from raftsql.replica.executor import SerialExecutor
-from raftsql.replica.files.background_jobs import BackgroundJobs, Checksums
+from raftsql.replica.files.background_jobs import BackgroundJobs, Checksums, Purpose
 from raftsql.replica.files.database_file import open_machine, replace_wal_index
 from raftsql.replica.files.file_store import (
     SNAPSHOT_UNUSED_SECONDS,
@@ -85,6 +85,7 @@ class DatabaseInstaller:
         condition: Condition,
         database: SerialExecutor,
         checkpoints: CheckpointJobs,
+        jobs: BackgroundJobs,
         *,
         fetch: Callable[[Restore, int], Awaitable[FetchedSnapshot | None]],
         fail: Callable[[BaseException], None],
@@ -102,7 +103,7 @@ class DatabaseInstaller:
         self._database = database
         self._checkpoints = checkpoints
         self._fail = fail
-        self.jobs = BackgroundJobs()
+        self.jobs = jobs
         self.checksums = Checksums(self.jobs)
         self.disk = Disk()
         self.file_store = FileStore(self._stores.datadir.restores, self.disk)
@@ -262,20 +263,22 @@ class DatabaseInstaller:
 
         Raises:
             JobCancelled: The database is being replaced.
-            NoSpace: The copy would leave too little disk space for the log.
+            NoSpace: The copy would leave too little disk space for the log or the WAL.
         """
         target.unlink(missing_ok=True)
-        self.file_store.need(self._stores.database.stat().st_size)
+        size = self._stores.database.stat().st_size
         syncer = IncrementalSync(self.disk, target)
 
         def between_steps(percent: int) -> None:
-            self.jobs.check()
-            self.file_store.need(0)  # Other databases may have used the space since the start.
+            scan.step(percent / 100)
+            # The WAL and other databases may have used the space since the start.
+            self.file_store.need(size * (100 - percent) // 100)
             syncer.sync_if_due()
             on_progress(percent)
 
         try:
-            with syncer, self.jobs.run():
+            with syncer, self.jobs.scan(Purpose.COPY, output_bytes=size) as scan:
+                self.file_store.need(size)
                 return copy(self._stores.database, target, self.disk, between_steps)
         except OSError:  # The last background sync can fail after `copy` has returned.
             target.unlink(missing_ok=True)

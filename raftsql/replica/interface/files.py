@@ -56,6 +56,10 @@ class DatabaseFiles:
         """Return the free disk space that exceeds the reserve."""
         return shutil.disk_usage(self.directory).free - self._disk_space.reserve_bytes
 
+    def problems(self) -> list[str]:
+        """Describe the copies and verifications that keep failing for lack of disk space."""
+        return self._installer.jobs.problems()
+
     def copy(self, target: Path, on_progress: Callable[[int], None]) -> int:
         """Copy the database to `target`, and return the index of the last entry that it includes.
 
@@ -64,7 +68,7 @@ class DatabaseFiles:
         Raises:
             DatabaseCorrupted: A page is corrupted. Pass the error to `Repairs.report_corruption`.
             JobCancelled: The database is being replaced.
-            OSError: The copy would leave too little disk space for the log.
+            OSError: The copy would leave too little disk space for the log or the WAL.
         """
         return self._installer.copy_database(target, on_progress).last.index
 

@@ -98,7 +98,7 @@ class Upkeep(Struct, kw_only=True):
 def upkeep(loop: ReplicaLoop) -> Upkeep:
     replica = loop.replica
     compaction = loop.log_compaction
-    # The read view of a backup or a checksum holds compaction back for as long as it takes.
+    # The read view of a backup or a checksum may hold compaction back until the hard bound.
     must_compact = compaction.is_due and loop.installer.jobs.is_idle
     is_writing = not loop.database.is_idle or replica.scheduler.holder or replica.suspended
     return Upkeep(

@@ -4,7 +4,8 @@ import threading
 
 import pytest
 
-from raftsql.replica.files.background_jobs import BackgroundJobs, JobCancelled
+from raftsql.replica.files.background_jobs import BackgroundJobs, JobCancelled, Purpose
+from raftsql.replica.files.file_store import NoSpace
 
 
 def test_close_cancels_running_jobs() -> None:
@@ -43,3 +44,13 @@ def test_close_times_out_if_job_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = BackgroundJobs()
     with jobs.run(), pytest.raises(TimeoutError):
         jobs.close()
+
+
+def test_scan_hurries_and_then_estimates_the_space_that_it_needs() -> None:
+    jobs = BackgroundJobs()
+    with jobs.scan(Purpose.COPY, output_bytes=50 << 20) as scan:
+        jobs.report_wal(100 << 20, must_hurry=True)
+        scan.step(0.2, pause_seconds=3_600)
+        jobs.evict()
+        with pytest.raises(NoSpace, match=f" {50 + 3 * 400} MiB"):
+            scan.step(0.25)
