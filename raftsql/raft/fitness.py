@@ -36,6 +36,18 @@ class OwnWork(Enum):
     hang."""
 
 
+class Room(Enum):
+    """How much space a node has left for entries.
+
+    A leader hands over only with NONE, and only to a voter with ENOUGH. The distance between the
+    two keeps the leadership from circling among disks that are all about equally full.
+    """
+
+    ENOUGH = auto()
+    LITTLE = auto()
+    NONE = auto()
+
+
 class LagMonitor:
     """Measures how long committed entries take to be applied.
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, assert_never
 
+from raftsql.raft.fitness import Room
 from raftsql.raft.membership import vote_result
 from raftsql.raft.messages import (
     NO_NODE,
@@ -314,7 +315,7 @@ class Follower(NonLeader):
                 node.log.applied,
                 node.impairment,
                 node.disk.save_ms,
-                node.lacks_room,
+                node.room is not Room.ENOUGH,
                 node.has_readers,
             )
             node.send_with_state(source, reply)

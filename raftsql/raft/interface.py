@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from raftsql.raft.config import Config
-from raftsql.raft.fitness import OwnWork
+from raftsql.raft.fitness import OwnWork, Room
 from raftsql.raft.log import Log, ReadEntries
 from raftsql.raft.membership import Change, Membership
 from raftsql.raft.messages import (
@@ -137,7 +137,7 @@ class RepairInputs(NodeView, Protocol):
 class ReportInputs(NodeView, Protocol):
     """A node that accepts reports about itself and its peers."""
 
-    def report_condition(self, impairment: Impairment, *, lacks_room: bool = False) -> None: ...
+    def report_condition(self, impairment: Impairment, *, room: Room = Room.ENOUGH) -> None: ...
     def report_snapshot(self, peer: NodeId) -> None: ...
     def report_snapshot_progress(self, peer: NodeId, now: int) -> None: ...
     def report_unreachable(self, peer: NodeId) -> None: ...

@@ -37,6 +37,7 @@ from typing import TYPE_CHECKING, Final, assert_never
 
 from msgspec import Struct
 
+from raftsql.raft.fitness import Room
 from raftsql.raft.membership import (
     Change,
     Membership,
@@ -234,13 +235,19 @@ class Leader:
 
     @property
     def quorum_lacks_room(self) -> bool:
-        """Whether a lack of room prevents a quorum of responsive voters from storing entries."""
+        """Whether a lack of room prevents a quorum of responsive voters from storing entries.
+
+        The quorum must include this node, unless a voter with room can take over.
+        """
+        if self.node.room is Room.NONE and not self._successors_with_room():
+            return True
+        has_room = self.node.room is Room.ENOUGH
         voters = self.node.membership.voters
         peers = [self.progress[v] for v in voters if v != self.node.id]
-        if not (self.node.lacks_room or any(peer.lacks_room for peer in peers)):
+        if has_room and not any(peer.lacks_room for peer in peers):
             return False
         with_room = sum(self._is_responsive(peer) and not peer.lacks_room for peer in peers)
-        return with_room + (not self.node.lacks_room) < majority(len(voters))
+        return with_room + has_room < majority(len(voters))
 
     @property
     def others_disk_ms(self) -> int | None:
@@ -426,7 +433,9 @@ class Leader:
         if self.transfer is not None:
             return
         # A stopping node still serves, and its caller hands over after the open transactions.
-        if self.node.impairment in (Impairment.NONE, Impairment.STOPPING):
+        can_serve = self.node.impairment in (Impairment.NONE, Impairment.STOPPING)
+        # If the quorum lacks room, a successor would have to reject writes too.
+        if can_serve and (self.node.room is not Room.NONE or self.quorum_lacks_room):
             self._prefer_priority()
         elif now >= self.hand_over_at:
             self._hand_over()
@@ -435,14 +444,18 @@ class Leader:
         """Return the voters that can serve and have applied the index `applied`, best first."""
         members = self.node.membership.members
         fit = [
-            (members[peer].priority, progress.match, peer)
+            (not progress.lacks_room, members[peer].priority, progress.match, peer)
             for peer, progress in self.progress.items()
             if members[peer].voter
             and self._is_responsive(progress)
             and not progress.impairment
             and progress.applied >= applied
         ]
-        return [peer for _, _, peer in sorted(fit, reverse=True)]
+        return [peer for *_, peer in sorted(fit, reverse=True)]
+
+    def _successors_with_room(self) -> list[NodeId]:
+        successors = self.successors(self.first_index - 1)
+        return [peer for peer in successors if not self.progress[peer].lacks_room]
 
     def _hand_over(self) -> None:
         """Transfer leadership to a voter that has finished replaying the earlier terms, if any."""
@@ -467,7 +480,7 @@ class Leader:
         node, members = self.node, self.node.membership.members
         if node.id not in members or node.now < self.priority_at or not self.committed_in_term:
             return
-        for peer in self.successors(self.first_index - 1):
+        for peer in self._successors_with_room():
             is_preferred = members[peer].priority > members[node.id].priority
             if is_preferred and self._keeps_up(self.progress[peer]):
                 self.transfer_leadership(peer)
@@ -803,7 +816,13 @@ class Leader:
         now = self.node.now
         return {
             peer: PeerStatus(
-                p.match, p.next_index, p.state.name, now - p.heard_at, p.round_trip_ms, p.impairment
+                p.match,
+                p.next_index,
+                p.state.name,
+                now - p.heard_at,
+                p.round_trip_ms,
+                p.impairment,
+                p.lacks_room,
             )
             for peer, p in self.progress.items()
         }

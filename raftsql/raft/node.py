@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raftsql.raft.config import Config
-from raftsql.raft.fitness import DiskMonitor, LagMonitor, OwnWork
+from raftsql.raft.fitness import DiskMonitor, LagMonitor, OwnWork, Room
 from raftsql.raft.follower import Candidate, Follower
 from raftsql.raft.leader import Leader
 from raftsql.raft.log import Log
@@ -135,7 +135,7 @@ class Node:
         A candidate can't get the vote of a stuck node whose log is more up to date. The stuck node
         must then lead for long enough to replicate that log. A repair can also need a leader.
         """
-        self.lacks_room = False
+        self.room = Room.ENOUGH
         """Whether this node has little room left for entries."""
         self.has_apply_backlog = False
         """Whether the unapplied entries in memory exceed the configured limits."""
@@ -427,14 +427,14 @@ class Node:
         self.installing = self._to_install = None
         self.has_ready = True
 
-    def report_condition(self, impairment: Impairment, *, lacks_room: bool = False) -> None:
+    def report_condition(self, impairment: Impairment, *, room: Room = Room.ENOUGH) -> None:
         """Replace what the caller has reported about this node.
 
         `impairment` is the caller's reason why the node can't serve, if any. The core adds its own
-        measurements. `lacks_room` means that the node has little room left for entries.
+        measurements.
         """
         self._reported = impairment
-        self.lacks_room = lacks_room
+        self.room = room
         self.is_stuck = impairment is Impairment.STUCK
 
     def allow_campaign(self) -> None:

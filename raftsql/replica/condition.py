@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
+from raftsql.raft.fitness import Room
 from raftsql.raft.interface import ReportInputs
 from raftsql.raft.messages import Impairment
 
@@ -17,7 +18,6 @@ class Limitation(Enum):
     AWAITS_FILE = auto()
     """The file of a committed restore has not arrived."""
     STOPPING = auto()
-    LOW_ON_DISK = auto()
 
 
 _IMPAIRMENTS: Final = {
@@ -49,6 +49,7 @@ class Condition:
     def __init__(self, node: ReportInputs) -> None:
         self._node = node
         self._limitations: set[Limitation] = set()
+        self.room = Room.ENOUGH
 
     def __contains__(self, limitation: Limitation) -> bool:
         return limitation in self._limitations
@@ -57,8 +58,13 @@ class Condition:
         if applies == (limitation in self._limitations):
             return
         self._limitations ^= {limitation}
-        impairments = [_IMPAIRMENTS[each] for each in self._limitations if each in _IMPAIRMENTS]
-        self._node.report_condition(
-            min(impairments, default=Impairment.NONE),
-            lacks_room=Limitation.LOW_ON_DISK in self._limitations,
-        )
+        self._report()
+
+    def set_room(self, room: Room) -> None:
+        if room is not self.room:
+            self.room = room
+            self._report()
+
+    def _report(self) -> None:
+        impairments = [_IMPAIRMENTS[each] for each in self._limitations]
+        self._node.report_condition(min(impairments, default=Impairment.NONE), room=self.room)

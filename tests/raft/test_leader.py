@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftsql.raft.fitness import Room
 from raftsql.raft.leader import Leader
 from raftsql.raft.membership import AddMember, DemoteMember, RemoveMember, UpdateMember
 from raftsql.raft.messages import (
@@ -239,10 +240,10 @@ def test_detects_when_quorum_lacks_disk_space() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     assert not cluster[1].quorum_lacks_room
-    cluster[2].report_condition(Impairment.NONE, lacks_room=True)
+    cluster[2].report_condition(Impairment.NONE, room=Room.LITTLE)
     cluster.advance(1000, stabilize=True)
     assert not cluster[1].quorum_lacks_room
-    cluster[1].report_condition(Impairment.NONE, lacks_room=True)
+    cluster[1].report_condition(Impairment.NONE, room=Room.LITTLE)
     assert cluster[1].quorum_lacks_room
     cluster[1].report_condition(Impairment.NONE)
     cluster.network.partition(
@@ -251,6 +252,42 @@ def test_detects_when_quorum_lacks_disk_space() -> None:
     cluster.advance(1000, stabilize=True)
     assert cluster[1].quorum_lacks_room
     assert not cluster[3].quorum_lacks_room
+
+
+def test_preferred_leader_without_room_hands_over_until_it_has_enough() -> None:
+    cluster = with_priority(5)
+    cluster.network.heal()
+    first_term = cluster[1].term
+    steps = [Room.ENOUGH, Room.LITTLE, Room.NONE, Room.LITTLE, Room.ENOUGH]
+    for room, transfers in zip(steps, [1, 1, 2, 2, 3], strict=True):
+        cluster[3].report_condition(Impairment.NONE, room=room)
+        assert not cluster[3].quorum_lacks_room
+        cluster.advance(10_000, stabilize=True)
+        assert (cluster.leader == 3) == (transfers != 2)
+        assert cluster[3].term == first_term + transfers
+
+
+@pytest.mark.parametrize(
+    ("impairment", "room"),
+    [
+        (Impairment.NONE, Room.NONE),
+        (Impairment.NONE, Room.LITTLE),
+        (Impairment.BEHIND, Room.ENOUGH),
+    ],
+)
+def test_leader_without_room_or_successor_stays_and_rejects_writes(
+    impairment: Impairment, room: Room
+) -> None:
+    cluster = Cluster(1, 2, 3)
+    cluster.elect(1)
+    term = cluster[1].term
+    for node in 2, 3:
+        cluster[node].report_condition(impairment, room=room)
+    cluster.advance(1000, stabilize=True)
+    cluster[1].report_condition(Impairment.NONE, room=Room.NONE)
+    cluster.advance(10_000, stabilize=True)
+    assert (cluster.leader, cluster[1].term) == (1, term)
+    assert cluster[1].quorum_lacks_room
 
 
 @pytest.mark.parametrize("priority", [0, -1])

@@ -12,12 +12,14 @@ from unittest.mock import Mock
 import apsw
 import pytest
 
+from raftsql.raft.fitness import Room
 from raftsql.replica.condition import Condition
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.sql.commands import ErrorCode, Failed
 from raftsql.storage import journal
 from raftsql_common.frames import StatementOptions, Timeouts
+from tests.raft.harness import Cluster
 from tests.support.running_replica import running
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
@@ -117,3 +119,26 @@ def test_running_write_must_stay_within_its_databases_share(
         file.truncate(wal * MIB)
     failed = check(may_use_reserve)
     assert (failed and failed.code) == (apsw.SQLITE_FULL if fails else None)
+
+
+@pytest.mark.parametrize(
+    ("reserve", "free", "room"),
+    [
+        (160, 160, Room.ENOUGH),
+        (160, 80, Room.LITTLE),
+        (160, 79, Room.NONE),
+        (2_000, 128, Room.LITTLE),
+        (2_000, 127, Room.NONE),
+        (0, 0, Room.ENOUGH),
+    ],
+)
+def test_reports_room_to_raft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reserve: int, free: int, room: Room
+) -> None:
+    disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    node = Cluster(1)[1]
+    space = DiskSpace(tmp_path / "db", node, Condition(node))
+    space.min_free_bytes = reserve * MIB
+    space.refresh()
+    assert node.room is room

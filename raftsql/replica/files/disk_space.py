@@ -14,7 +14,10 @@ see the writes that the others are executing, although its disk will have to sto
 free space is therefore divided into equal shares, and a write may use only one of them.
 
 A write that uses very little space passes the second check even if the reserve is gone. Otherwise
-one node's full disk would stop a cluster whose majority has room.
+one node's full disk would stop a cluster whose majority has room. Before such writes fill its disk,
+the leader hands over to a voter with an intact reserve, or rejects them if there is none. It does
+so only at a level that neither a copy of the database nor one DELETE reaches from an intact
+reserve, because its successor would repeat that work and hand over too.
 """
 
 from __future__ import annotations
@@ -27,8 +30,10 @@ from typing import Final
 
 from raftsql.engine.errors import disk_full
 from raftsql.engine.statements.interrupt import DiskCheck
+from raftsql.raft.fitness import Room
 from raftsql.raft.interface import NodeView
-from raftsql.replica.condition import Condition, Limitation
+from raftsql.replica.condition import Condition
+from raftsql.replica.files.file_store import SPARE_BYTES
 from raftsql.sql.commands import Failed
 from raftsql.storage import journal
 
@@ -61,6 +66,7 @@ class DiskSpace:
         """The number of databases that may each be executing a large write at the same time."""
         self.reserve_bytes = 0
         self._last_reserve_bytes = 0
+        self._hand_over_bytes = 0
         self.free_bytes = 0
         self._wal_bytes = 0
         self._available_bytes = 0
@@ -80,23 +86,29 @@ class DiskSpace:
         for_others = (self.shares - 1) * journal.SEGMENT_BYTES
         self.reserve_bytes = configured + for_others
         self._last_reserve_bytes = configured // LAST_RESERVE_DIVISOR + for_others
+        self._hand_over_bytes = min(configured // 2, SPARE_BYTES) + for_others
         self.free_bytes = disk.free
         self._wal_bytes = wal_file_bytes(self._database)
         self._available_bytes = disk.free - self._wal_bytes
 
     def refresh(self) -> None:
-        """Measure the free space, and update the low-disk flag that is sent to the leader."""
+        """Measure the free space, and report it to the Raft core."""
         self._measure()
-        is_low = self.free_bytes < self.reserve_bytes
-        if is_low and Limitation.LOW_ON_DISK not in self._condition:
+        room = self._room()
+        if room is not Room.ENOUGH and self._condition.room is Room.ENOUGH:
             log.warning(
                 "the disk of %s is almost full: %d MiB are free. Writes are rejected when most"
                 " nodes have less than min_free_bytes. Free some disk space",
                 self._database.parent,
                 self.free_bytes >> 20,
             )
-        self._condition.set(Limitation.LOW_ON_DISK, is_low)
+        self._condition.set_room(room)
         self.cluster_is_low = self._node.quorum_lacks_room
+
+    def _room(self) -> Room:
+        if self.free_bytes >= self.reserve_bytes:
+            return Room.ENOUGH
+        return Room.LITTLE if self.free_bytes >= self._hand_over_bytes else Room.NONE
 
     def rejection(self) -> Failed | None:
         """Return an error if there is too little disk space for a write that frees none."""

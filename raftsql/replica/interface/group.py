@@ -127,8 +127,9 @@ class RaftGroup:
         return {node for node, peer in peers.items() if peer.last_contact_ms >= limit_ms}
 
     def impaired_peers(self) -> set[NodeId]:
-        """On the leader, return the peers that have reported that they can't serve."""
-        return {node for node, peer in self._node.status().peers.items() if peer.impairment}
+        """On the leader, return the peers that can't serve or lack room, and would hand back."""
+        peers = self._node.status().peers
+        return {node for node, peer in peers.items() if peer.impairment or peer.lacks_room}
 
     async def change_membership(self, change: Change) -> None:
         """Commit and apply a membership change on the leader. Raises RequestError."""
