@@ -27,13 +27,20 @@ import msgspec
 
 from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import share_left
-from raftsql.sql.commands import ErrorCode, Failed, OpenWriteSession, WriteSessionOpened, encode
+from raftsql.sql.commands import (
+    ErrorCode,
+    Failed,
+    OpenWriteSession,
+    WriteSessionOpened,
+    decode_result,
+    encode,
+)
 
 MAX_SESSIONS: Final = 125_000
 """Maximum number of open sessions in a pool. One user's half allows 10,000 new keys per minute."""
 
 MAX_RETAINED_BYTES: Final = 64 << 20
-"""The size of a pool's stored results beyond which `DISCARDED_RESULT` is stored instead."""
+"""The size of a pool's stored results beyond which only each write's outcome is stored."""
 
 MAX_POOL_BYTES: Final = 128 << 20
 """The size of a pool's stored results beyond which writes are rejected. The distance from
@@ -41,7 +48,7 @@ MAX_POOL_BYTES: Final = 128 << 20
 
 MAX_SESSION_BYTES: Final = 4 << 20
 """Maximum size of one session's stored results. Beyond this limit, a write is still applied exactly
-once, but a retry gets `DISCARDED_RESULT`."""
+once, but a retry gets only its outcome."""
 
 RECORD_BYTES: Final = 256
 """The memory overhead of one stored result, in bytes."""
@@ -63,6 +70,9 @@ SQLite value."""
 MIN_GARBAGE_BYTES: Final = 4 << 20
 """Minimum size in bytes of the obsolete stored results that triggers a compaction. A result becomes
 obsolete when its client acknowledges it."""
+
+SHORT_MESSAGE_BYTES: Final = 100
+"""The part of an error's message that is stored however little room there is."""
 
 ALL_ACKNOWLEDGED: Final = 1 << 64
 """A value above every sequence number."""
@@ -113,6 +123,9 @@ TOO_MANY_UNACKNOWLEDGED: Final = encode(
 
 _PERMISSION_DENIED: Final = encode(Failed(ErrorCode.PERMISSION_DENIED, 0, ""))[:3]
 """The prefix of every packed PERMISSION_DENIED result."""
+
+_FAILED: Final = _PERMISSION_DENIED[:2]
+"""The prefix of every packed error."""
 
 _decode_records = msgspec.msgpack.Decoder(list[Record]).decode
 
@@ -330,7 +343,7 @@ class WriteSessions:
         if len(result) > len(DISCARDED_RESULT) and not self._can_store(
             client, len(result), released
         ):
-            result = DISCARDED_RESULT
+            result = _outcome_of(result)
         self._count(client, RECORD_BYTES + len(result) - released)
         record = Record(index, client.number, sequence, acknowledged, self.age_ms, result)
         client.results[sequence] = record
@@ -520,4 +533,17 @@ def _acknowledged_bytes(client: WriteSession, acknowledged: int) -> int:
 
 def storable(result: bytes) -> bytes:
     """Return a packed result as it is logged and stored for a retry."""
-    return result if len(result) <= MAX_STORED_RESULT_BYTES else DISCARDED_RESULT
+    return result if len(result) <= MAX_STORED_RESULT_BYTES else _outcome_of(result)
+
+
+def _outcome_of(result: bytes) -> bytes:
+    """Return the short form of a packed result that doesn't fit. An error stays that error."""
+    if not result.startswith(_FAILED):
+        return DISCARDED_RESULT
+    failed = decode_result(result)
+    assert isinstance(failed, Failed)
+    message = failed.message.encode()
+    if len(message) <= SHORT_MESSAGE_BYTES:
+        return result
+    beginning = message[:SHORT_MESSAGE_BYTES].decode(errors="ignore")
+    return encode(msgspec.structs.replace(failed, message=f"{beginning}…"))

@@ -441,3 +441,18 @@ def test_sessions_survive_copy_of_file(harness: Any, client: int, tmp_path: Path
     assert commands.decode_result(result) == Done(1, 1)
     assert other.applied.index == 4
     other.close()
+
+
+@only_path("general")
+@pytest.mark.parametrize("limit", ["MAX_RETAINED_BYTES", "MAX_SESSION_BYTES"])
+@pytest.mark.parametrize("length", [30, 500])
+def test_retry_of_failed_write_gets_its_error_without_room_for_results(
+    harness: Any, client: int, monkeypatch: pytest.MonkeyPatch, limit: str, length: int
+) -> None:
+    harness.sql(f"CREATE TABLE checked(a CONSTRAINT {'é' * length} CHECK (a))")
+    monkeypatch.setattr(sessions, limit, 0)
+    insert = "INSERT INTO checked VALUES (0)"
+    first, retry = (harness.sql(insert, session=client, sequence=1) for _ in range(2))
+    assert (retry.error_code, retry.code) == (ErrorCode.SQL, first.code)
+    assert first.message.startswith(retry.message.removesuffix("…"))
+    assert len(retry.message) <= sessions.SHORT_MESSAGE_BYTES
