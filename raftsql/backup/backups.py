@@ -23,7 +23,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from raftsql.auth.authenticator import CallRejected
-from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted
+from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.checksum import Checksum, compare
@@ -32,6 +32,7 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import (
+    CorruptionFound,
     Database,
     JobCancelled,
     NoChecksum,
@@ -240,8 +241,7 @@ async def verify(
                 checksum = await file_transfer.checksum(node, address, index, seconds)
                 return NodeChecksum(node, address, checksum)
         except (NoChecksum, Unreachable) as error:
-            is_local_corruption = is_local and database.repair.corruption is not None
-            corrupted = is_local_corruption or isinstance(error, PeerCorrupted)
+            corrupted = isinstance(error, CorruptionFound)
             return NodeChecksum(node, address, None, str(error) or "no response", corrupted)
         except TimeoutError:
             return NodeChecksum(node, address, None, f"no response within {seconds:.0f} s")
@@ -274,7 +274,8 @@ def repair_report(
     """Return what the members must learn from a comparison, or None if there is no majority."""
     if not comparison["majority"]:
         return None
-    differing = sorted({node for table in comparison["differences"] for node in table["nodes"]})
+    diverged = {node for table in comparison["differences"] for node in table["nodes"]}
+    differing = sorted({*diverged, *comparison["corrupted"]})
     compared = [member.node for member in checksums if member.checksum is not None]
     return Report(index, [node for node in compared if node not in differing], differing)
 

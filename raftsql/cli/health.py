@@ -143,7 +143,7 @@ def _cluster_problems(leader: Status, statuses: Collection[Status]) -> Iterator[
     for status in statuses:
         yield from (f"node {status['node_id']}: {problem}" for problem in status["problems"])
     if any(status["last_verify"] and not status["last_verify"]["equal"] for status in statuses):
-        yield "the last verification found different data; run `raftsql verify`"
+        yield "the last verification found different or corrupted data; run `raftsql verify`"
 
 
 def _blocked(blocked: BlockedWrites, holder: WriteLockHolder | None) -> str:

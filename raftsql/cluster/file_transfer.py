@@ -31,6 +31,7 @@ from raftsql.net.calls import Context
 from raftsql.net.dialer import Dialer, Unreachable
 from raftsql.raft.messages import NodeId, Position, SnapshotMeta
 from raftsql.replica.database import (
+    CorruptionFound,
     Database,
     FetchedSnapshot,
     FileMissing,
@@ -130,10 +131,6 @@ class Bandwidth:
         return max(MIN_CHUNK_BYTES, min(MAX_CHUNK_BYTES, self.bytes_per_second // 4))
 
 
-class PeerCorrupted(NoChecksum):
-    """The other node found corruption in its database."""
-
-
 class FileTransfer:
     """Serves files and checksums to other nodes, and fetches files and checksums from them."""
 
@@ -176,7 +173,7 @@ class FileTransfer:
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         response = await self.dialer.call(address, "Checksum", request, seconds)
         if response.corrupted:
-            raise PeerCorrupted(response.problem)
+            raise CorruptionFound(response.problem)
         if response.problem:
             raise NoChecksum(response.problem)
         return decode_checksum(response.checksum)
@@ -402,7 +399,8 @@ class FileTransfer:
             corruption = self._database.repair.corruption
             if corruption is not None:
                 self._database.repair.report_corruption(corruption)
-            return wire.ChecksumResponse(problem=str(error), corrupted=corruption is not None)
+            corrupted = isinstance(error, CorruptionFound)
+            return wire.ChecksumResponse(problem=str(error), corrupted=corrupted)
         return wire.ChecksumResponse(checksum=encode_checksum(checksum))
 
     async def RepairStatus(

@@ -107,7 +107,7 @@ def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
     """Return the summary of a database's status, with the node IDs of its own group."""
     problems = list(status.problems)
     if status.last_verify and not status.last_verify["equal"]:
-        problems.append("the last verification found different data")
+        problems.append("the last verification found different or corrupted data")
     return DatabaseSummary(
         name=name,
         id=status.cluster or "",

@@ -32,7 +32,7 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import NO_NODE
 from raftsql.replica.cluster_clock import TOLERANCE_MS as CLOCK_TOLERANCE_MS
-from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
+from raftsql.replica.files.background_jobs import CorruptionFound, JobCancelled, NoChecksum
 from raftsql.replica.files.compaction import LogLimits
 from raftsql.replica.files.file_store import (
     SPARE_BYTES,
@@ -91,7 +91,7 @@ from raftsql.util.clock import until
 
 __all__ = [
     "CLOCK_TOLERANCE_MS", "MAX_HAND_OVER_SECONDS", "MAX_POLL_MS", "SPARE_BYTES",
-    "ClientTransaction", "CommandReply", "Database",
+    "ClientTransaction", "CommandReply", "CorruptionFound", "Database",
     "DatabaseStatus", "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync",
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",

@@ -86,6 +86,10 @@ def verdict(report: VerifyResponse) -> str:
         return "the nodes DIFFER; those that disagree with the majority are repairing themselves"
     if report["differences"]:
         return "the nodes DIFFER, and no majority agrees on a checksum"
+    if report["corrupted"] and report["majority"]:
+        return "the corrupted nodes are repairing themselves"
+    if report["corrupted"]:
+        return "no majority has intact data"
     if not report["complete"]:
         return "the nodes that responded are equal, but some nodes could not be checked"
     return "all nodes are equal"

@@ -11,9 +11,16 @@ import pytest
 from blake3 import blake3
 
 from raftsql.backup import backups as backup_service
-from raftsql.backup.backups import BackupError, Backups, NodeChecksum, comparison_report
+from raftsql.backup.backups import (
+    BackupError,
+    Backups,
+    NodeChecksum,
+    comparison_report,
+    repair_report,
+)
 from raftsql.engine.files import snapshot
 from raftsql.engine.files.checksum import Checksum, TableChecksum
+from raftsql.replica.database import Report
 from raftsql_common.backup_label import Origin
 from tests.support.admin_cluster import query_file
 from tests.support.single_node import SingleNode
@@ -213,6 +220,20 @@ def test_corrupted_node_makes_report_unequal() -> None:
     assert report["corrupted"] == [3]
     assert not report["equal"]
     assert report["differences"] == []
+
+
+@pytest.mark.parametrize(
+    ("intact", "expected"), [(2, Report(7, [1, 2], [3])), (1, None), (0, None)]
+)
+def test_only_an_intact_majority_repairs_corrupted_nodes(
+    intact: int, expected: Report | None
+) -> None:
+    checksums = node_checksums(*[checksum_with(t=1)] * intact)
+    for node in range(intact + 1, 4):
+        checksums.append(NodeChecksum(node, f"h:{node}", None, "malformed", corrupted=True))
+    comparison = comparison_report(checksums, voters=[1, 2, 3], leader=3)
+    assert not comparison["equal"]
+    assert repair_report(7, checksums, comparison) == expected
 
 
 def test_report_is_empty_if_no_node_responds() -> None:

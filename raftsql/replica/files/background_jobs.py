@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
+from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped, is_corruption
 from raftsql.engine.files.checksum import STEP_BYTES, Checksum, checksum_file
 from raftsql.raft.messages import Position
 from raftsql.replica.files.file_store import NoSpace
@@ -207,6 +207,15 @@ class NoChecksum(Exception):
     """This node has no checksum for the requested entry. The message gives the reason."""
 
 
+class CorruptionFound(NoChecksum):
+    """A node has no checksum, because a page has failed its own checksum or a table is malformed.
+
+    A failed page is the fault of one disk, so its node starts a repair at once. A snapshot copies a
+    malformed table, so all nodes may have it. Such a node keeps serving, unless a majority of
+    voters turns out to have intact and equal data.
+    """
+
+
 class Checksums:
     """Computes database checksums in background threads, and caches them by log index."""
 
@@ -222,7 +231,7 @@ class Checksums:
         self._lock = threading.Lock()
         """The lock that prevents a checksum from starting after `stop` was called."""
         self.corruption: DatabaseCorrupted | None = None
-        """The corruption found while computing a checksum, if any."""
+        """The failed page checksum that a computation has found, if any."""
 
     def begin(self, path: Path, index: int, *, throttled: bool = False) -> None:
         """Start computing the checksum of the database, whose last applied entry is `index`.
@@ -285,8 +294,11 @@ class Checksums:
                 return checksum_file(path, begun, between, cluster=True)
         except DatabaseCorrupted as error:
             self.corruption = error
-            raise NoChecksum(str(error)) from error
-        except (JobCancelled, StateMachineStopped, apsw.Error, OSError) as error:
+            raise CorruptionFound(str(error)) from error
+        except apsw.Error as error:
+            failure = CorruptionFound if is_corruption(error) else NoChecksum
+            raise failure(str(error)) from error
+        except (JobCancelled, StateMachineStopped, OSError) as error:
             raise NoChecksum(str(error)) from error
         finally:
             opened.set()

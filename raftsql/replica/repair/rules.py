@@ -87,7 +87,7 @@ class Report(NamedTuple):
     majority: Sequence[NodeId]
     """The nodes that have the same data as a majority of voters."""
     differing: Sequence[NodeId]
-    """The nodes that have other data. A node that was not compared is in neither list."""
+    """The nodes with other or corrupted data. A node that wasn't checked is in neither list."""
 
 
 class Repair:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.files.background_jobs import (
     MAX_CACHED_CHECKSUMS,
     BackgroundJobs,
     Checksums,
+    CorruptionFound,
     NoChecksum,
 )
 from tests.support.engine import Log
@@ -60,4 +63,25 @@ async def test_failed_checksum_can_be_retried(database: Path) -> None:
     jobs.open()
     checksums.begin(database, 1)
     assert (await checksums.of(1)).tables["t"].rows == 0
+    checksums.stop()
+
+
+def misplace_page(database: Path) -> None:
+    with closing(open_connection(database, ConnectionKind.SERVICE)) as connection:
+        connection.execute("INSERT INTO t VALUES (zeroblob(50000))")
+        root = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 't'").get
+        size = connection.pragma("page_size")
+        connection.pragma("wal_checkpoint", "TRUNCATE")
+    content = bytearray(database.read_bytes())
+    content[(root - 1) * size : root * size] = content[-size:]  # The page's checksum is valid.
+    database.write_bytes(content)
+
+
+async def test_malformed_table_is_reported_but_starts_no_repair_by_itself(database: Path) -> None:
+    misplace_page(database)
+    checksums = Checksums(BackgroundJobs())
+    checksums.begin(database, 1)
+    with pytest.raises(CorruptionFound, match="malformed"):
+        await checksums.of(1)
+    assert checksums.corruption is None
     checksums.stop()
