@@ -58,7 +58,7 @@ from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.raft.messages import Entry, EntryKind, Position
-from raftsql.replica.database import CLOCK_TOLERANCE_MS
+from raftsql.replica.database import CLOCK_TOLERANCE_MS, TERMS_AHEAD
 from raftsql.sql.commands import CommandKind, texts_of, user_of
 from raftsql.storage.segment import KINDS
 from raftsql.util.clock import format_time, keep_utc
@@ -148,6 +148,10 @@ class BaseBackup(NamedTuple):
     def end(self) -> Position:
         return Position(self.last, self.term)
 
+    def precedes_recovery(self, term: int) -> bool:
+        """Return whether `raftsql recover` has run between this base backup and `term`."""
+        return term - self.term >= TERMS_AHEAD // 2  # The survivor may have missed some terms.
+
 
 class Segment(NamedTuple):
     """A log segment in the archive, as described by its file name."""
@@ -174,6 +178,11 @@ class Segment(NamedTuple):
 
     def ends_after(self, base: BaseBackup) -> bool:
         return (self.term, self.last) > (base.term, base.last)
+
+    def may_bypass(self, base: BaseBackup) -> bool:
+        """Return whether this segment belongs to a recovered log that may not contain `base`."""
+        starts_earlier = self.first <= base.last or self.term_before < base.term
+        return starts_earlier and base.precedes_recovery(self.term)
 
 
 class SegmentContent(msgspec.Struct, array_like=True, frozen=True):

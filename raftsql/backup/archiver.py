@@ -372,21 +372,38 @@ class Archiver:
         horizon_ms = self._database.group.clock_ms() - self._keep_seconds * 1000
         listing = await self._threads.run(self.list_archive)
         old = [base for base in listing.bases if base.clock_ms <= horizon_ms]
-        if not old:
-            return
         # After a key change on an idle cluster, several base backups have the same position.
         old.sort(key=lambda base: (base.term, base.last, base.profile == self._profile))
+        while old and await self._may_be_abandoned(old[-1], listing):
+            old.pop()
+        if not old:
+            return
         for base in old[:-1]:
             await self._threads.run(self._destination.delete, base.name)
         for directory in listing.directories:
             segments = await self._threads.run(listing.segments_in, directory)
             for segment in segments:
-                if segment.last <= old[-1].last and segment.clock_ms <= horizon_ms:
+                if not segment.ends_after(old[-1]) and segment.clock_ms <= horizon_ms:
                     await self._threads.run(self._destination.delete, segment.name)
             if segments and segments[-1].ends_after(old[-1]):
                 return
             if directory != listing.directories[-1]:  # An upload may be about to use the last one.
                 await self._threads.run(self._destination.delete_if_empty, directory)
+
+    async def _may_be_abandoned(self, base: BaseBackup, listing: Listing) -> bool:
+        """Return whether `raftsql recover` may have continued the log from before `base`.
+
+        The recovered log then needs an earlier base backup.
+        """
+        if not base.precedes_recovery(self._database.group.term):
+            return False
+        if not self._matches_log(base):  # The recovered log may not be in the archive yet.
+            return True
+        for directory in listing.directories:
+            segments = await self._threads.run(listing.segments_in, directory)
+            if any(segment.may_bypass(base) for segment in segments):
+                return True
+        return False
 
     def status(self) -> dict[str, Any]:
         return {

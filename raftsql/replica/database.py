@@ -55,7 +55,7 @@ from raftsql.replica.interface.group import (
     TransferFailed,
 )
 from raftsql.replica.interface.log import ReplicatedLog
-from raftsql.replica.interface.offline import StoppedDatabase
+from raftsql.replica.interface.offline import TERMS_AHEAD, StoppedDatabase
 from raftsql.replica.interface.proposals import Preemption, Proposals
 from raftsql.replica.interface.repair import Repairs
 from raftsql.replica.interface.state import AppliedState
@@ -90,7 +90,7 @@ from raftsql.storage.files import Files
 from raftsql.util.clock import until
 
 __all__ = [
-    "CLOCK_TOLERANCE_MS", "MAX_HAND_OVER_SECONDS", "MAX_POLL_MS", "SPARE_BYTES",
+    "CLOCK_TOLERANCE_MS", "MAX_HAND_OVER_SECONDS", "MAX_POLL_MS", "SPARE_BYTES", "TERMS_AHEAD",
     "ClientTransaction", "CommandReply", "CorruptionFound", "Database",
     "DatabaseStatus", "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync",
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
