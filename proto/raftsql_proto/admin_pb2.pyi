@@ -40,6 +40,7 @@ class ActivityKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ACTIVITY_KIND_UNSPECIFIED: _ClassVar[ActivityKind]
     ACTIVITY_KIND_STATEMENT: _ClassVar[ActivityKind]
     ACTIVITY_KIND_TRANSACTION: _ClassVar[ActivityKind]
+    ACTIVITY_KIND_RESULT: _ClassVar[ActivityKind]
 
 class ActivityState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -68,6 +69,7 @@ DATABASE_STATE_UNREACHABLE: DatabaseState
 ACTIVITY_KIND_UNSPECIFIED: ActivityKind
 ACTIVITY_KIND_STATEMENT: ActivityKind
 ACTIVITY_KIND_TRANSACTION: ActivityKind
+ACTIVITY_KIND_RESULT: ActivityKind
 ACTIVITY_STATE_UNSPECIFIED: ActivityState
 ACTIVITY_STATE_RUNNING: ActivityState
 ACTIVITY_STATE_WAITING: ActivityState

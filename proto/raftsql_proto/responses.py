@@ -195,7 +195,7 @@ class ResetStatementsResponse(TypedDict):
 
 class ClientActivity(TypedDict):
     id: int
-    kind: Literal['unspecified', 'statement', 'transaction', 'unknown']
+    kind: Literal['unspecified', 'statement', 'transaction', 'result', 'unknown']
     state: Literal['unspecified', 'running', 'waiting', 'committing', 'open', 'locking', 'unknown']
     seconds: float
     node_id: int

@@ -1,4 +1,4 @@
-"""What a node's clients are doing now: their running statements and open transactions.
+"""What a node's clients are doing now: their running statements, open transactions and results.
 
 Requests record nothing for this purpose. `ActivityMonitor` reads the streams' open requests when an
 operator asks, and samples the write lock a few times per second.
@@ -37,8 +37,16 @@ MIN_IDLE_SECONDS: Final = 0.1
 round trips of a transaction."""
 
 
+class Kind(StrEnum):
+    """See `ActivityKind` in admin.proto."""
+
+    STATEMENT = "statement"
+    TRANSACTION = "transaction"
+    RESULT = "result"
+
+
 class State(StrEnum):
-    """What a statement or a transaction is doing. See `ActivityState` in admin.proto."""
+    """What an activity is doing. See `ActivityState` in admin.proto."""
 
     RUNNING = "running"
     WAITING = "waiting"
@@ -47,19 +55,29 @@ class State(StrEnum):
     LOCKING = "locking"
 
 
+class OpenResult(Struct):
+    """A result that waits for its client's next fetch."""
+
+    cursor: int
+    sql: str
+
+
 class Activity(Struct):
-    """A running statement or an open transaction."""
+    """A running statement, an open transaction, or a partly fetched result."""
 
     id: int
+    kind: Kind
     state: State
     seconds: float
     stream: ClientStream
-    work: Read | Write | TransactionRequest | ClientTransaction
+    work: Read | Write | TransactionRequest | ClientTransaction | OpenResult
 
     @property
     def sql(self) -> str:
         """The statement, or a transaction's latest one. The text includes literals."""
         work = self.work
+        if isinstance(work, OpenResult):
+            return work.sql
         return _latest_statement(work) if isinstance(work, ClientTransaction) else sql_of(work)
 
 
@@ -94,16 +112,24 @@ class ActivityMonitor:
                 number = activity_id(transaction, transaction.began_ms)
                 state = State.LOCKING if holder and holder.transaction == number else State.OPEN
                 seconds = (now_ms - transaction.began_ms) / 1000
-                yield Activity(number, state, seconds, stream, transaction)
+                yield Activity(number, Kind.TRANSACTION, state, seconds, stream, transaction)
             for request, arrived in stream.requests.running():
                 number = activity_id(request, arrived)
-                yield Activity(number, _state_of(request), now - arrived, stream, request)
+                state = _state_of(request)
+                yield Activity(number, Kind.STATEMENT, state, now - arrived, stream, request)
+            for key, cursor in stream.cursors.local():
+                number = activity_id(cursor, cursor.opened_at)
+                seconds = now - cursor.opened_at
+                result = OpenResult(key, cursor.sql)
+                yield Activity(number, Kind.RESULT, State.OPEN, seconds, stream, result)
 
     def cancel(self, activity: Activity) -> None:
-        """Roll back a transaction, or interrupt a statement as its own client would."""
+        """Roll back a transaction, close a result, or interrupt a statement as its client would."""
         if isinstance(activity.work, ClientTransaction):
             reason = "the transaction was rolled back by an administrator"
             activity.work.end(ErrorCode.TRANSACTION_ABORTED, reason)
+        elif isinstance(activity.work, OpenResult):
+            activity.stream.cursors.release(activity.work.cursor)
         else:
             activity.work.cancelled = True
         self._database.flush()

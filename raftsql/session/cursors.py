@@ -7,6 +7,7 @@ grow, `replica/checkpoints/rules.py` decides when to store its rows.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftsql.engine.queries.reader import ServerCursor
@@ -39,6 +40,12 @@ class OpenCursors:
 
     def __len__(self) -> int:
         return len(self._cursors)
+
+    def local(self) -> Iterator[tuple[int, ServerCursor]]:
+        """Yield the cursors whose rows are on this node, with their numbers."""
+        for number, (cursor, _) in self._cursors.items():
+            if isinstance(cursor, ServerCursor):
+                yield number, cursor
 
     def add(self, cursor: Cursor, fetch: int | None = None) -> int:
         """Store a cursor and return its number. If the client has disconnected, close the cursor

@@ -8,6 +8,7 @@ and trace span, and charges the request to its user's quota while it is open.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from time import perf_counter
 from typing import TYPE_CHECKING
 
 import apsw
@@ -248,6 +249,7 @@ class Responder(msgspec.Struct):
             return
         if page.more is not None:
             page.more.sql = requests.sql_of(self.request)
+            page.more.opened_at = page.more.opened_at or perf_counter()
         cursor = 0 if page.more is None else requests.add_cursor(self.request, page.more)
         requests.done(self.request, DONE, page.length)
         requests.responses.put(

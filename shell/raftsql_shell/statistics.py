@@ -57,7 +57,7 @@ SQL_WIDTH: Final = 60
 MAX_SQL_CHARACTERS: Final = 160
 """The length beyond which a statement is shortened."""
 
-NO_ACTIVITY: Final = "no statement is running, and no transaction is open"
+NO_ACTIVITY: Final = "no statement is running, and no transaction or result is open"
 
 _STATES: Final = {"waiting": "waiting for lock", "locking": "holding lock"}
 

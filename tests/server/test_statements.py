@@ -173,6 +173,19 @@ def test_rolls_back_transaction_that_holds_no_lock(nodes: AdminCluster) -> None:
         connection.rollback()
 
 
+def test_lists_and_closes_partly_fetched_result(nodes: AdminCluster) -> None:
+    with closing(nodes.connect()) as connection:
+        cursor = connection.execute(f"{ENDLESS} SELECT i AS export, zeroblob(1000) FROM n")
+        listed = activity(nodes.url, "open")
+        assert listed["kind"] == "result"
+        assert "export" in listed["sql"]
+        cursor.fetchmany(5_000)
+        assert activity(nodes.url, "open")["id"] == listed["id"]
+        assert nodes.run("unlock", listed["id"]).code == 0
+        with pytest.raises(client.OperationalError, match="no longer open"):
+            cursor.fetchmany(100_000)
+
+
 def test_blames_holder_of_write_lock_everywhere(nodes: AdminCluster) -> None:
     assert nodes.run("database", "create", "shop").code == 0
     url = f"raftsql://{nodes.addresses[0]}/shop"

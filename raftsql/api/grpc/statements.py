@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from raftsql.api.status import printable_line
-from raftsql.replica.database import ClientTransaction, Database, RequestError
+from raftsql.replica.database import Database, RequestError
 from raftsql.session.activity import Activity
 from raftsql.session.statistics import StatementRow, StatementTable
 from raftsql.sql.normalize import hide_quoted_strings, normalize, with_null_parameters
@@ -121,13 +121,10 @@ class Reporter:
         described = []
         for activity in oldest:
             caller = activity.stream.identity.caller
-            is_transaction = isinstance(activity.work, ClientTransaction)
             described.append(
                 admin_pb2.ClientActivity(
                     id=activity.id,
-                    kind="ACTIVITY_KIND_TRANSACTION"
-                    if is_transaction
-                    else "ACTIVITY_KIND_STATEMENT",
+                    kind=f"ACTIVITY_KIND_{activity.kind.name}",
                     state=f"ACTIVITY_STATE_{activity.state.name}",
                     seconds=round(activity.seconds, 1),
                     node_id=self._database.group.node_id,

@@ -143,6 +143,8 @@ class ServerCursor(ABC):
 
     sql: str = ""
     """The query. The cursor's owner sets this field, to attribute the later pages to the query."""
+    opened_at: float = 0.0
+    """When the result's first page was sent. The cursor's owner sets this field too."""
 
     @abstractmethod
     def close(self) -> None:

@@ -46,7 +46,7 @@ export class StatementsView {
         each.kind === 'transaction' ? 'Roll back' : 'Cancel'))));
     fill(this.activity, warning && h('p', { class: 'note partial' }, warning), rows.length
       ? table('Running now', tableHead(['ID', 'Kind', 'State', 'Time', 'Node', 'User', 'Client', 'Statement', 'Action']), rows)
-      : h('p', { class: 'note' }, 'No statement is running, and no transaction is open.'));
+      : h('p', { class: 'note' }, 'No statement is running, and no transaction or result is open.'));
   }
 
   drawStatistics() {

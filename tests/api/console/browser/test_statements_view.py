@@ -39,7 +39,7 @@ def test_rolls_back_transaction(browser: Browser, nodes: Consoles) -> None:
         page.see("holding lock", "#activity")
         page.click("#activity button")
         page.button("Roll back transaction")
-        page.see("no transaction is open", "#activity")
+        page.see("no transaction or result is open", "#activity")
         with pytest.raises(raftsql.TransactionLost, match="administrator"):
             connection.commit()
         connection.rollback()
