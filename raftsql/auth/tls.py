@@ -10,7 +10,7 @@ import logging
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -36,11 +36,22 @@ HTTP2: Final = "h2"
 """ALPN protocol names."""
 
 
-class Expiry(NamedTuple):
-    """When a certificate and its CA expire, if that is known."""
+class Validity(NamedTuple):
+    """The period in which a certificate is valid."""
 
-    certificate: datetime | None
-    authority: datetime | None
+    start: datetime
+    end: datetime
+
+    @classmethod
+    def of(cls, certificate: x509.Certificate) -> Validity:
+        return cls(certificate.not_valid_before_utc, certificate.not_valid_after_utc)
+
+
+class Expiry(NamedTuple):
+    """The validity of a certificate if it is known, and of its CAs in the order of their expiry."""
+
+    certificate: Validity | None
+    authorities: list[Validity]
 
 
 class Certificates:
@@ -123,7 +134,8 @@ class Certificates:
         warnings = []
         if text := expiry_warning(self.expiry.certificate, now):
             warnings.append(f"the certificate in {self._certificate} {text}. Renew it ({_GUIDE})")
-        if text := expiry_warning(self.expiry.authority, now):
+        texts = (expiry_warning(authority, now) for authority in self.expiry.authorities)
+        if text := next(filter(None, texts), ""):
             path = self._authority or self._certificate
             warnings.append(f"the CA certificate in {path} {text}. Replace the CA ({_GUIDE})")
         return warnings
@@ -157,7 +169,7 @@ class Certificates:
         authority = None if self._authority is None else _of_file(self._authority, Path.read_bytes)
         key = _of_file(self._key, Path.read_bytes)
         chain = _of_file(self._certificate, Path.read_bytes)
-        expiry = Expiry(valid_until(chain), authority_valid_until(chain, authority or b""))
+        expiry = Expiry(validity_of(chain), _authority_validities(chain, authority or b""))
         return server, client, grpc.ssl_channel_credentials(authority, key, chain), expiry
 
 
@@ -226,31 +238,34 @@ def _stamp_of(path: Path) -> tuple[int, int, int]:
 WARNING_DAYS: Final = 30
 """The number of days before its expiry from which a certificate is reported as a problem."""
 
+WARNING_FRACTION: Final = 0.25
+"""The most of its lifetime for which it is reported. Tools usually renew it with a third left."""
+
 _GUIDE: Final = "docs/operations/certificates.md"
 
 
-def valid_until(content: bytes) -> datetime | None:
-    """Return the expiry date of the first certificate in a PEM file, or None."""
+def validity_of(content: bytes) -> Validity | None:
+    """Return the validity of the first certificate in a PEM file, or None."""
     try:
-        return x509.load_pem_x509_certificate(content).not_valid_after_utc
+        return Validity.of(x509.load_pem_x509_certificate(content))
     except ValueError:
         return None
 
 
-def authority_valid_until(chain: bytes, trusted: bytes) -> datetime | None:
-    """Return the earliest expiry among the CAs that the first certificate of `chain` depends on.
+def _authority_validities(chain: bytes, trusted: bytes) -> list[Validity]:
+    """Return the validities of the CAs that the first certificate of `chain` depends on.
 
     The other trusted CAs matter only when all of them expire, because a bundle may contain CAs that
     nobody uses any longer.
     """
     own, authorities = _parse(chain), _parse(trusted)
-    ends = [max(ca.not_valid_after_utc for ca in authorities)] if authorities else []
+    last = sorted(authorities, key=lambda ca: ca.not_valid_after_utc)[-1:]
     path = own[:1]
     for certificate in path:
         issuers = [ca for ca in own + authorities if ca not in path and _issued(ca, certificate)]
         if issuers and certificate.issuer != certificate.subject:
             path.append(max(issuers, key=lambda ca: ca.not_valid_after_utc))
-    return min(ends + [ca.not_valid_after_utc for ca in path[1:]], default=None)
+    return sorted(map(Validity.of, last + path[1:]), key=lambda validity: validity.end)
 
 
 def _parse(content: bytes) -> list[x509.Certificate]:
@@ -268,9 +283,12 @@ def _issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
     return True
 
 
-def expiry_warning(until: datetime | None, now: datetime) -> str:
+def expiry_warning(validity: Validity | None, now: datetime) -> str:
     """Return a warning if the certificate has expired or soon will, or an empty string."""
-    if until is None or (until - now).days >= WARNING_DAYS:
+    if validity is None:
+        return ""
+    start, until = validity
+    if until - now >= min(timedelta(days=WARNING_DAYS), WARNING_FRACTION * (until - start)):
         return ""
     if until <= now:
         return f"expired on {until:%Y-%m-%d %H:%M} UTC: clients that verify it cannot connect"

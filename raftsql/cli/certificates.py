@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftsql.auth.tls import valid_until
+from raftsql.auth.tls import validity_of
 
 LIFETIME: Final = timedelta(days=365)
 """Validity of the certificates of `raftsql up`."""
@@ -171,5 +171,5 @@ def certificates_in(directory: Path) -> DevelopmentCertificates:
 
 
 def _is_current(certificate: Path) -> bool:
-    expires = valid_until(certificate.read_bytes()) if certificate.exists() else None
-    return expires is not None and expires > datetime.now(UTC) + RENEW_BEFORE
+    validity = validity_of(certificate.read_bytes()) if certificate.exists() else None
+    return validity is not None and validity.end > datetime.now(UTC) + RENEW_BEFORE

@@ -543,8 +543,9 @@ class Tls(msgspec.Struct, frozen=True):
         expiries = {}
         for side, files in ("clients", self.clients), ("peers", self.dialer.certificates):
             if files is not None:
-                expiries[side], expiries[f"{side}_ca"] = files.expiry
-        return {name: expiry for name, expiry in expiries.items() if expiry is not None}
+                expiries[side] = files.expiry.certificate
+                expiries[f"{side}_ca"] = next(iter(files.expiry.authorities), None)
+        return {name: validity.end for name, validity in expiries.items() if validity is not None}
 
     def problems(self) -> list[str]:
         """Describe the certificates and CAs that have expired or soon will."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.auth.tls import WARNING_DAYS, Certificates, expiry_warning, valid_until
+from raftsql.auth.tls import WARNING_DAYS, Certificates, Validity, expiry_warning, validity_of
 from tests.support.certificates import Authority
 
 NOW = datetime(2026, 11, 21, tzinfo=UTC)
@@ -19,15 +19,20 @@ def in_days(days: int) -> object:
     return pytest.approx(time.time() + days * 86_400, abs=600)
 
 
-def timestamp(until: datetime | None) -> float:
-    assert until is not None
-    return until.timestamp()
+def timestamp(validity: Validity | None) -> float:
+    assert validity is not None
+    return validity.end.timestamp()
+
+
+def warning(*, days_left: float, lifetime_days: int = 365) -> str:
+    end = NOW + timedelta(days=days_left)
+    return expiry_warning(Validity(end - timedelta(days=lifetime_days), end), NOW)
 
 
 @pytest.mark.parametrize("days", [1, 20_000, -1])
 def test_reads_expiry_date(tmp_path: Path, days: int) -> None:
     certificate, _ = Authority(tmp_path, "authority").sign("node", days)
-    assert timestamp(valid_until(certificate.read_bytes())) == in_days(days)
+    assert timestamp(validity_of(certificate.read_bytes())) == in_days(days)
 
 
 def test_reads_expiry_date_of_first_certificate_in_chain(tmp_path: Path) -> None:
@@ -36,18 +41,24 @@ def test_reads_expiry_date_of_first_certificate_in_chain(tmp_path: Path) -> None
     chain = b"about it\n" + b"".join(
         path.read_bytes() for path in (key, certificate, authority.certificate)
     )
-    assert timestamp(valid_until(chain)) == in_days(5)
+    assert timestamp(validity_of(chain)) == in_days(5)
 
 
 def test_no_expiry_date_or_warning_without_certificate() -> None:
-    assert valid_until(b"nothing") is None
+    assert validity_of(b"nothing") is None
     assert expiry_warning(None, NOW) == ""
 
 
 def test_warns_about_expiring_and_expired_certificates() -> None:
-    assert expiry_warning(NOW + timedelta(days=WARNING_DAYS), NOW) == ""
-    assert "expires on 2026-11-22 00:00" in expiry_warning(NOW + timedelta(days=1), NOW)
-    assert "expired on 2026-11-20 00:00" in expiry_warning(NOW - timedelta(days=1), NOW)
+    assert warning(days_left=WARNING_DAYS) == ""
+    assert "expires on 2026-11-22 00:00" in warning(days_left=1)
+    assert "expired on 2026-11-20 00:00" in warning(days_left=-1)
+
+
+@pytest.mark.parametrize("days", [1, 30, 90])
+def test_warns_about_short_lived_certificate_only_in_its_last_quarter(days: int) -> None:
+    assert not warning(days_left=days / 3, lifetime_days=days)
+    assert warning(days_left=days / 5, lifetime_days=days)
 
 
 def test_logs_warning_when_loading_expired_certificate(

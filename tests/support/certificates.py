@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 from raftsql.cli.certificates import LOCAL_HOSTS, create_authority, issue
+
+_issued_a_year_ago = patch("raftsql.cli.certificates._BACKDATE", timedelta(days=365))
 
 
 class Authority:
     """A certificate authority that writes its files to a directory."""
 
+    @_issued_a_year_ago
     def __init__(self, directory: Path, name: str, days: int = 365) -> None:
         self.directory = directory
         self.name = name
@@ -19,6 +23,7 @@ class Authority:
         self._pair = create_authority(name, _in_days(days))
         self._pair.write_certificate(self.certificate)
 
+    @_issued_a_year_ago
     def sign(
         self, name: str, days: int = 365, hosts: Sequence[str] = LOCAL_HOSTS
     ) -> tuple[Path, Path]:
