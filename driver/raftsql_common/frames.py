@@ -215,6 +215,13 @@ class Many(_Fixed, frozen=True):
     rows: Annotated[list[list[Value] | dict[str, Value]], msgspec.Meta(max_length=MAX_STATEMENTS)]
 
 
+class Claim(_Fixed, frozen=True, order=True, gc=False):
+    """The end of the leader's log at the time when a transaction got the write lock."""
+
+    term: Number
+    index: Number
+
+
 class Timeouts(_Extensible, frozen=True):
     """A connection's statement, transaction and idle timeouts. 0 selects the server's default.
 
@@ -323,6 +330,9 @@ class Run(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True, tag=1)
     """For a read that the client can send elsewhere, the milliseconds for which it may wait for the
     node to catch up. Unless this is 0, a node that can't serve rejects the read instead of
     forwarding it."""
+    claim: Claim | None = None
+    """With `Begin.IMMEDIATE`, the claim of the transaction that this one resumes. The leader aborts
+    the new transaction if another writer has had the write lock since."""
 
 
 class Fetch(_Extensible, frozen=True, tag=2):
@@ -512,7 +522,7 @@ class ErrorCode(IntEnum):
     # Codes of `ErrorResponse`.
     NOT_LEADER = 32
     """This node is not the leader. Retry at the address in `leader`. If `leader` is empty, retry at
-    any node after a pause."""
+    any node after a pause. In a transaction, a leader change has rolled the transaction back."""
     OVERLOADED = 33
     """Too many requests are waiting. Retry later."""
     TIMEOUT = 34
@@ -522,7 +532,7 @@ class ErrorCode(IntEnum):
     OUTCOME_UNKNOWN = 36
     """The write may have been applied, or may still be. Retry with the same sequence number."""
     TRANSACTION_ABORTED = 37
-    """The transaction was rolled back, for example by a change of leader, or never existed."""
+    """The transaction was rolled back, for example by an administrator, or never existed."""
     SERIALIZATION = 38
     """Rows that the transaction read have changed. Retry the whole transaction."""
     CURSOR_CLOSED = 39
@@ -638,6 +648,8 @@ class Result(_Extensible, frozen=True, tag=1):
     index: int = 0
     """The command's log index, or 0 if the command was not logged. The client sends the index as
     `Run.token` in later requests."""
+    claim: Claim | None = None
+    """Set if the statement's transaction holds the write lock until it ends."""
 
 
 class Page(_Extensible, frozen=True, tag=2):
@@ -656,6 +668,8 @@ class Page(_Extensible, frozen=True, tag=2):
     age_ms: int = 0
     """For a stale read, an upper bound on the age of the data in milliseconds, or -1 if the age
     is unknown. The age is the time since the node was last up to date with the leader."""
+    claim: Claim | None = None
+    """As in `Result`. Only the first page has it."""
 
 
 class ErrorResponse(_Extensible, frozen=True, tag=3):

@@ -138,6 +138,7 @@ class AddressOptions(TypedDict, total=False):
     replica: str | os.PathLike[str] | None
     autocommit: bool | None
     isolation_level: IsolationLevel | None
+    replay_transactions: bool | None
     application_name: str | None
     sslmode: str | None
     sslrootcert: str | None
@@ -184,6 +185,7 @@ class ConnInfo:
     replica: str = ""
     autocommit: bool | None = None
     isolation_level: IsolationLevel = ""
+    replay_transactions: bool = True
     application_name: str = ""
     sslmode: str = ""
     sslrootcert: str = ""
@@ -414,6 +416,7 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "isolation_level": isolation_level,
     "sslmode": _sslmode,
     "tracing": _one_of(*_TRACING),
+    "replay_transactions": _boolean,
     "check_same_thread": _boolean,
     "cached_statements": int,
     "uri": _boolean,

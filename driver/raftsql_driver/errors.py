@@ -190,7 +190,7 @@ class SerializationFailure(OperationalError):
 
 
 class TransactionLost(SerializationFailure):
-    """The cluster rolled back the transaction, usually because of a failover.
+    """The cluster rolled back the transaction, and the driver could not replay it.
 
     Handle this exception like any other `SerializationFailure`.
     """
@@ -198,6 +198,8 @@ class TransactionLost(SerializationFailure):
     _lost: Lost | None = None
     """Details of the lost response that ended the transaction, or None if the transaction ended for
     a different reason."""
+    _may_resume = False
+    """Whether the cause may be a leader change, rather than a decision of the leader."""
 
 
 class TransactionTimeout(OperationalError):

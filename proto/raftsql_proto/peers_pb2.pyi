@@ -209,8 +209,10 @@ class RequestVoteResponse(_message.Message):
     def __init__(self, granted: bool = ..., pre_vote: bool = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("drained",)
+    DRAINED_FIELD_NUMBER: _ClassVar[int]
+    drained: bool
+    def __init__(self, drained: bool = ...) -> None: ...
 
 class ReadIndex(_message.Message):
     __slots__ = ("round", "allow_lease")

@@ -93,7 +93,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
             vote = wire.RequestVoteResponse(granted=message.granted, pre_vote=message.pre)
             return {"request_vote_response": vote}
         case raft.TimeoutNow():
-            return {"timeout_now": wire.TimeoutNow()}
+            return {"timeout_now": wire.TimeoutNow(drained=message.drained)}
         case raft.ReadIndexRequest():
             return {"read_index": wire.ReadIndex(round=message.round, allow_lease=message.lease)}
         case raft.ReadIndexResponse():
@@ -140,7 +140,7 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
         case "request_vote_response":
             return raft.VoteResponse(term, body.granted, body.pre_vote)
         case "timeout_now":
-            return raft.TimeoutNow(term)
+            return raft.TimeoutNow(term, body.drained)
         case "read_index":
             return raft.ReadIndexRequest(term, body.round, body.allow_lease)
         case "read_index_response":

@@ -429,7 +429,7 @@ class StateMachine(Writer):
                 return (
                     NOT_APPLIED  # If the write had been applied, its session would have a result.
                 )
-            case CommandKind.VERIFY | CommandKind.DISCARD_CHUNKS:
+            case CommandKind.VERIFY | CommandKind.ABORT:
                 pass  # These commands only mark a position in the log.
             case kind:
                 raise StateMachineStopped(f"unexpected command kind: {kind.name}")

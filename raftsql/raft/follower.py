@@ -227,6 +227,7 @@ class Follower(NonLeader):
                 self._on_snapshot(source, message)
             case TimeoutNow():
                 if source == self.node.leader and self.node.promotable:
+                    self.node.drained_term = message.term if message.drained else 0
                     self.node.become_candidate(pre=False, forced=True)
             case ReadIndexRequest():
                 self.node.send(source, ReadIndexResponse(self.node.term, message.round, index=0))

@@ -83,6 +83,7 @@ class Transfer(Struct):
     deadline: int
     applied: int
     """The index that the target must apply before it takes over."""
+    drained: bool
     sent: bool = False
 
 
@@ -498,7 +499,9 @@ class Leader:
     def transferring_to(self) -> NodeId:
         return NO_NODE if self.transfer is None else self.transfer.target
 
-    def transfer_leadership(self, target: NodeId, applied: int = 0) -> None:
+    def transfer_leadership(
+        self, target: NodeId, applied: int = 0, *, drained: bool = False
+    ) -> None:
         """Start a leadership transfer to `target`.
 
         The leader stops accepting proposals, waits for `target` to catch up, and sends TimeoutNow.
@@ -512,7 +515,7 @@ class Leader:
         if self.progress[target].is_stuck:
             raise ProposalDropped(DropReason.STUCK, node.id)
         deadline = node.now + node.config.election_timeout_ms
-        self.transfer = Transfer(target, deadline, applied)
+        self.transfer = Transfer(target, deadline, applied, drained)
         self.progress[target].has_batch, node.has_ready = False, True
         self._continue_transfer(target)
 
@@ -534,7 +537,7 @@ class Leader:
         ):
             transfer.sent = self.lease_revoked = True
             node.handed_over_term = node.term
-            node.send(peer, TimeoutNow(node.term))
+            node.send(peer, TimeoutNow(node.term, transfer.drained))
 
     # Reads.
 

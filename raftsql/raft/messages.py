@@ -181,6 +181,8 @@ class TimeoutNow(Struct, frozen=True, gc=False):
     """A leader's request that the recipient campaign immediately and take over (thesis 3.10)."""
 
     term: int
+    drained: bool = False
+    """Whether the leader's clients have finished their work. Raft only passes this on."""
 
 
 class ReadIndexRequest(Struct, frozen=True, gc=False):

@@ -122,6 +122,8 @@ class Node:
         """The commit index in the latest append, which may be far beyond this node's log."""
         self.handed_over_term = 0
         """The term in which this leader has told a successor to take over, unless that failed."""
+        self.drained_term = 0
+        """The term whose leader has handed over to this node after its clients had finished."""
         self._reported = Impairment.NONE
         self.is_stuck = False
         """Whether the state machine can't apply entries until it is repaired.
@@ -326,12 +328,15 @@ class Node:
         """On the leader, return the voters that can serve and have applied an index, best first."""
         return self.role.successors(applied) if isinstance(self.role, Leader) else []
 
-    def transfer_leadership(self, target: NodeId, *, applied: int = 0) -> None:
+    def transfer_leadership(
+        self, target: NodeId, *, applied: int = 0, drained: bool = False
+    ) -> None:
         """Start a leadership transfer to a voter, replacing any transfer in progress.
 
         The voter takes over once it has stored the whole log, and has applied the index `applied`.
+        For `drained`, see `TimeoutNow`.
         """
-        self._leading().transfer_leadership(target, applied)
+        self._leading().transfer_leadership(target, applied, drained=drained)
 
     def step_down(self, reason: str) -> None:
         """Step down if this node is the leader, without waiting for a successor to catch up."""

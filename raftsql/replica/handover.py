@@ -170,8 +170,10 @@ class Handover:
 
     def _transfer(self) -> None:
         """Make one attempt. The successor may have to replay writes that followed its choice."""
+        node = self._node
+        drained = not self._scheduler.transactions
         try:
-            self._node.transfer_leadership(self.successor, applied=self._node.log.last.index)
+            node.transfer_leadership(self.successor, applied=node.log.last.index, drained=drained)
         except ProposalDropped as dropped:  # It has got stuck or lost its vote since.
             self._obstacle = str(dropped)
 

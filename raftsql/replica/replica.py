@@ -34,6 +34,7 @@ from raftsql.replica.requests import (
 )
 from raftsql.replica.vacuum import LocalVacuum
 from raftsql.replica.write_queue.batches import WriteBatcher
+from raftsql.replica.write_queue.claims import Reservation
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import WriteLock
@@ -110,6 +111,7 @@ class Replica:
         self.writes = PendingWrites()
         self.reads = PendingReads(node, io.query, io.now_ms)
         lock = self.lock = WriteLock()
+        self._reservation = Reservation(node, lock)
         proposer = self.proposer = Proposer(node, io, self.writes)
         commits = self.commits = PendingCommits(node, io, lock, proposer, self.writes)
         self.batcher = WriteBatcher(io, lock, proposer, commits, self.writes)
@@ -152,7 +154,7 @@ class Replica:
     def has_work(self) -> bool:
         """Whether `advance` may be able to make progress."""
         is_due = self.node.has_ready or self.lock.is_due or self.reads.has_new
-        return is_due or self.proposer.has_chunks or bool(self.handovers)
+        return is_due or self.proposer.has_chunks or self.lock.is_reserved or bool(self.handovers)
 
     def _unavailable(self) -> str:
         return "the node is shutting down" if self.stopped else self.suspended
@@ -169,6 +171,8 @@ class Replica:
             write.reply.rejected(ErrorCode.SHUTTING_DOWN, self.suspended)
         elif not self.leads:
             write.reply.rejected(ErrorCode.NOT_LEADER, not_leader(self.known_leader))
+        elif self.lock.is_reserved and write.kind is CommandKind.QUERY_OUTCOME:
+            self.batcher.propose_directly(write)  # Its client may be about to claim the lock.
         else:
             self.writes.enqueue(write)
             if len(self.writes.queued) == 1:  # Later writes share the first one's place.
@@ -243,6 +247,8 @@ class Replica:
         This is safe because the Raft core holds back any message that depends on the save.
         """
         if self.leads:
+            if self.lock.is_reserved:
+                self.wake_at = min(self.wake_at, self._reservation.advance())
             if self.writes.queued:
                 self.batcher.take_place()
             self.lock.grant(self.node.now)
@@ -388,6 +394,8 @@ class Replica:
             )
             self.writes.leadership_lost(change.leader)
             self._fail_changes()
+        if is_new_term or was_leader != self.leads:
+            self._reservation.reset(leads=self.leads)
         if self.node.removed:  # The entries that these reads wait for will never arrive.
             self.reads.stop(REMOVED)
         self.io.role_changed(change)

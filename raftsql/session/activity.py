@@ -127,7 +127,7 @@ class ActivityMonitor:
         """Roll back a transaction, close a result, or interrupt a statement as its client would."""
         if isinstance(activity.work, ClientTransaction):
             reason = "the transaction was rolled back by an administrator"
-            activity.work.end(ErrorCode.TRANSACTION_ABORTED, reason)
+            activity.work.revoke(ErrorCode.TRANSACTION_ABORTED, reason)
         elif isinstance(activity.work, OpenResult):
             activity.stream.cursors.release(activity.work.cursor)
         else:

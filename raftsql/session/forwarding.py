@@ -45,6 +45,8 @@ _TIMEOUT_CHECKS = 5
 """The number of periodic checks without data after which the connection times out. Counting checks
 instead of elapsed time prevents a false timeout after this process was paused."""
 
+LEADER_LOST = "the leader that was running the transaction is no longer available"
+
 Numbered = (
     frames.Run
     | frames.Commit
@@ -191,6 +193,9 @@ class Upstream:
         if isinstance(frame, frames.Pong):
             self._refer_to(frame.request, client, frames.Pong)
             return
+        if isinstance(frame, frames.Run) and self._has_lost_transaction(frame, client):
+            client.reject(frame.id, ErrorCode.NOT_LEADER, LEADER_LOST)
+            return
         # Nobody waits for the response to a rollback.
         expects_response = not isinstance(frame, frames.Rollback)
         size = _size_of(frame)
@@ -220,6 +225,11 @@ class Upstream:
             changes["transaction"] = self._transactions.get((id(client), frame.transaction), 0)
         self._waiting.append(msgspec.structs.replace(frame, **changes))
         self._ready.set()
+
+    def _has_lost_transaction(self, run: frames.Run, client: ForwardingClient) -> bool:
+        """Return whether `run` continues a transaction that is not open on this connection."""
+        continues = run.transaction != 0 and run.begin in (frames.Begin.NO, frames.Begin.LOCK)
+        return continues and (id(client), run.transaction) not in self._transactions
 
     def _refer_to(
         self, request: int, client: ForwardingClient, kind: type[frames.Cancel | frames.Pong]

@@ -168,7 +168,11 @@ class LoopbackCluster(AsyncCluster):
         """
         name = "" if caller is None else caller.name
         address = ConnInfo(
-            (NODE,), user=name, application_name=f"raftsql-{client}", autocommit=True
+            (NODE,),
+            user=name,
+            application_name=f"raftsql-{client}",
+            autocommit=True,
+            replay_transactions=False,  # The transcripts would take up the node's memory.
         )
         super().__init__(address, asyncio.get_running_loop())
         self.state = ClusterState(_OneNode([NODE]), time.monotonic)

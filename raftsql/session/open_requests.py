@@ -16,7 +16,14 @@ import msgspec
 
 from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.limits.quota import QUOTA_EXCEEDED, Quota
-from raftsql.replica.database import Poll, Read, RequestError, TransactionRequest, Write
+from raftsql.replica.database import (
+    ClientTransaction,
+    Poll,
+    Read,
+    RequestError,
+    TransactionRequest,
+    Write,
+)
 from raftsql.session import responses
 from raftsql.session.cursors import OpenCursors, RemoteCursor
 from raftsql.session.forwarding import Upstream
@@ -225,12 +232,16 @@ class Responder(msgspec.Struct):
     requests: OpenRequests
     request: int
     """The request ID that the client chose."""
+    transaction: ClientTransaction | None = None
+    """The transaction of a statement, whose claim on the write lock goes into the response."""
 
     def result(self, result: bytes, index: int) -> None:
         """Send a result that is already encoded."""
         requests = self.requests
         requests.done(self.request, FAILED if result[1] == FAILED_TAG else DONE, result)
-        requests.responses.put(frames.Result(self.request, msgspec.Raw(result), index), len(result))
+        claim = self.transaction.claim if self.transaction else None
+        frame = frames.Result(self.request, msgspec.Raw(result), index, claim)
+        requests.responses.put(frame, len(result))
 
     def executing(self) -> None:
         self.requests.responses.put(frames.Executing(self.request))
@@ -252,10 +263,10 @@ class Responder(msgspec.Struct):
             page.more.opened_at = page.more.opened_at or perf_counter()
         cursor = 0 if page.more is None else requests.add_cursor(self.request, page.more)
         requests.done(self.request, DONE, page.length)
-        requests.responses.put(
-            frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
-            size,
-        )
+        claim = self.transaction.claim if self.transaction else None
+        rows = msgspec.Raw(page.rows)
+        frame = frames.Page(self.request, page.columns, rows, cursor, index, age_ms, claim)
+        requests.responses.put(frame, size)
 
     def changes(self, position: str, commits: bytes) -> None:
         """Respond to a Watch request with `commits`, which are already encoded."""

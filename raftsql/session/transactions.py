@@ -31,7 +31,7 @@ from raftsql.replica.database import (
 )
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.autocommit import NOTHING, counters_of, read_of, setting_result
-from raftsql.session.forwarding import Forwardable
+from raftsql.session.forwarding import LEADER_LOST, Forwardable
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import STEP, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
@@ -58,8 +58,6 @@ _CASE_SENSITIVE_LIKE = int(Settings.CASE_SENSITIVE_LIKE)
 _STATEMENT_SETTINGS = int(STATEMENT_SETTINGS)
 
 _NO_SUCH_TRANSACTION = "the transaction does not exist or has already ended"
-
-_LEADER_LOST = "the leader that was running the transaction is no longer available"
 
 
 class _CommitResponder(Responder, kw_only=True):
@@ -128,7 +126,7 @@ class StreamTransactions:
                 self._end(run, control)
             elif not self._forward(run):
                 self._cancel_forwarded(frames.Rollback(0, number))
-                self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _LEADER_LOST)
+                self._requests.reject(run.id, ErrorCode.NOT_LEADER, LEADER_LOST)
             return
         transaction = self._local.get(number) or self._begin(run)
         if transaction is None:
@@ -147,6 +145,9 @@ class StreamTransactions:
 
     def _succeed(self, transaction: ClientTransaction, run: frames.Run, result: Done) -> None:
         """Respond to a statement that needs no execution."""
+        if transaction.has_ended:
+            self._requests.reject(run.id, *transaction.ended_by)
+            return
         transaction.successes += 1
         self._requests.respond(run.id, result)
 
@@ -182,7 +183,11 @@ class StreamTransactions:
                 mode = Mode.DEFERRED  # A read-only user never gets the write lock.
             settings = self._identity.with_user(settings, run)
         transaction = self._local[run.transaction] = self._database.begin(
-            settings, mode=mode, client=self._describe_client(), counters=counters_of(run)
+            settings,
+            mode=mode,
+            client=self._describe_client(),
+            counters=counters_of(run),
+            previous_claim=run.claim if mode is Mode.IMMEDIATE else None,
         )
         self._charge(run.transaction, size)
         return transaction
@@ -228,7 +233,7 @@ class StreamTransactions:
         statements = [] if control is Control.BEGIN else admitted.statements
         step = TransactionRequest(
             statements=statements,
-            reply=Responder(requests, run.id),
+            reply=Responder(requests, run.id, transaction),
             deadline_ms=requests.deadline_ms(run.timeout_ms),
             options=options,
             may_use_disk_reserve=may_use_reserve,
@@ -264,7 +269,7 @@ class StreamTransactions:
         if number in self.forwarded:
             if not self._forward(commit):
                 self._roll_back_forwarded(number)
-                reply.rejected(ErrorCode.NOT_LEADER, _LEADER_LOST)
+                reply.rejected(ErrorCode.NOT_LEADER, LEADER_LOST)
             return
         if not self._identity.may_use_session(commit):
             reply.result(UNKNOWN, 0)

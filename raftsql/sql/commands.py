@@ -21,6 +21,7 @@ from raftsql_common.frames import MAX_TRANSACTION_BYTES as MAX_TRANSACTION_BYTES
 from raftsql_common.frames import PRAGMA_SETTINGS as PRAGMA_SETTINGS
 from raftsql_common.frames import STATEMENT_SETTINGS as STATEMENT_SETTINGS
 from raftsql_common.frames import TIMEOUT_PRAGMAS as TIMEOUT_PRAGMAS
+from raftsql_common.frames import Claim as Claim
 from raftsql_common.frames import Column as Column
 from raftsql_common.frames import CommandResult as CommandResult
 from raftsql_common.frames import Consistency as Consistency
@@ -76,8 +77,9 @@ class CommandKind(IntEnum):
     """A slice of the statements of a large write. See `raftsql.engine.writes.chunks`."""
     CHUNKED_WRITE = 14
     """A WRITE whose statements are in the preceding chunks. The body is a `ChunkedWrite`."""
-    DISCARD_CHUNKS = 15
-    """Follows the chunks of a write that was rolled back. There is no body."""
+    ABORT = 15
+    """Marks a write that the leader has rolled back. It discards the write's chunks, and ends its
+    claim on the write lock. There is no body."""
     CLUSTER_STATE = 16
     """Raises the cluster version. The body is a `ClusterState`."""
     KEEP_DATA = 17
@@ -118,7 +120,7 @@ THROTTLED: Final = b"throttled"
 """The body of a VERIFY command for a background check. During a background check, nodes pause
 between steps to limit the load."""
 
-_VISIBLE: Final = frozenset(
+VISIBLE_KINDS: Final = frozenset(
     {
         CommandKind.WRITE,
         CommandKind.CHUNKED_WRITE,
@@ -380,7 +382,7 @@ def build_of(payload: bytes) -> int | None:
 
 def changes_data(payload: bytes) -> bool:
     """Return whether a command's effects are visible to SQL statements."""
-    return payload[1] in _VISIBLE
+    return payload[1] in VISIBLE_KINDS
 
 
 def size_of_columns(columns: list[Column]) -> int:

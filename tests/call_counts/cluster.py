@@ -156,7 +156,7 @@ class Node(Transport):
         self.database = Database.open(datadir, config, cast("Any", self), first_membership=MEMBERS)
         authenticator = Authenticator(Audit())
         authenticator.attach(partial(attrgetter("access"), self.database.state), None, lambda: True)
-        clients = ClientService(authenticator)
+        clients = self._clients = ClientService(authenticator)
         clients.attach(self.database)
         clients.admission.prepare()
         while not clients.admission.is_ready:
@@ -196,6 +196,9 @@ class Node(Transport):
                 data = encode_message(message := envelope.message)
             target = self.nodes[envelope.target]
             target.inputs.append(partial(target.run, target.receive, self.id, data))
+
+    def role_changed(self, change: Any) -> None:
+        self._clients.role_changed()
 
     def receive(self, source: NodeId, data: bytes) -> None:
         messages = RaftBatch.FromString(data).messages

@@ -16,6 +16,7 @@ from raftsql_proto import peers_pb2 as wire
 NUMBERS = st.integers(min_value=0, max_value=2**63 - 1)
 POSITIONS = st.builds(m.Position, index=st.integers(0, 2**62), term=NUMBERS)
 VALUES = {
+    "drained": st.booleans(),
     **dict.fromkeys(
         ("term", "match", "read_sequence", "prev_index", "commit", "round", "index", "applied"),
         NUMBERS,

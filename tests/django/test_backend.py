@@ -131,12 +131,15 @@ def test_first_write_of_nested_block_is_not_sent_to_third_leader(
         return unpack_result(self, request, outcome)
 
     monkeypatch.setattr(RemoteTransaction, "unpack_result", lose_updates)
-    with transaction.atomic():
-        with pytest.raises(OperationalError, match="may have crashed"), transaction.atomic():
-            add(1)
-        assert terms == [5]
-        with transaction.atomic():
-            add(10)  # The driver retries after a single loss.
+    with (
+        pytest.raises(OperationalError, match="may have crashed"),
+        transaction.atomic(),
+        transaction.atomic(),
+    ):
+        add(1)
+    assert terms == [5]
+    with transaction.atomic(), transaction.atomic():
+        add(10)  # The driver retries after a single loss.
     assert cents() == 110
 
 

@@ -144,7 +144,7 @@ def _append_rare_commands(root: Path) -> None:
         CommandKind.QUERY_OUTCOME: b"",
         CommandKind.WATCH: encode(None),
         CommandKind.RECOVERED: encode(None),
-        CommandKind.DISCARD_CHUNKS: b"",
+        CommandKind.ABORT: b"",
         CommandKind.CLUSTER_STATE: encode(ClusterState()),
         CommandKind.KEEP_DATA: encode(1),
     }

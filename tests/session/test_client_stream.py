@@ -18,6 +18,7 @@ from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
 from raftsql.replica.requests import RequestError
+from raftsql.replica.write_queue.claims import RESERVATION_MS
 from raftsql.session import client_stream, responses
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
@@ -487,6 +488,7 @@ def test_forwards_retry_of_commit_with_unknown_outcome(
 ) -> None:
     stage = follower.stage
     stage.lead()
+    stage.advance(RESERVATION_MS)
     session = stage.session()
     stage.io.sent.clear()
     follower.execute("CREATE TABLE t (x)")

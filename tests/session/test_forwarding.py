@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import ANY, Mock
 
 import msgspec
 import pytest
@@ -129,7 +130,8 @@ async def start() -> AsyncIterator[Start]:
 
 
 def run(number: int, transaction: int = 0) -> frames.Run:
-    return frames.Run(number, frames.Work.EXECUTE, b"body", transaction=transaction)
+    begin = frames.Begin.DEFERRED if transaction else frames.Begin.NO
+    return frames.Run(number, frames.Work.EXECUTE, b"body", transaction=transaction, begin=begin)
 
 
 def result(number: int) -> frames.Result:
@@ -219,6 +221,13 @@ async def test_transaction_keeps_upstream_number_until_it_ends(start: Start) -> 
     assert numbers[0] == numbers[1] == numbers[2]
     assert numbers[3] == numbers[4] == numbers[5]
     assert len({numbers[0], numbers[3], numbers[6]}) == 3
+
+
+async def test_reports_leader_change_for_transaction_of_earlier_connection(start: Start) -> None:
+    _, upstream = await start()
+    client = Mock()
+    upstream.forward(frames.Run(1, frames.Work.EXECUTE, b"body", transaction=5), client)
+    client.reject.assert_called_once_with(1, ErrorCode.NOT_LEADER, ANY)
 
 
 async def test_fetch_names_only_its_own_clients_transaction(start: Start) -> None:

@@ -90,7 +90,8 @@ async def retry_async(
     retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
-            return await attempt(retries.has_conflicted)
+            with retries.attempt():
+                return await attempt(retries.has_conflicted)
         except Exception as error:
             if (delay := retries.next_delay(error)) is None:
                 raise

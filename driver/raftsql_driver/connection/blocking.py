@@ -102,7 +102,8 @@ def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetrya
     retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
-            result = attempt(retries.has_conflicted)
+            with retries.attempt():
+                result = attempt(retries.has_conflicted)
             break
         except Exception as error:
             if (delay := retries.next_delay(error)) is None:
@@ -877,6 +878,8 @@ def connect(
             URL. With the default, `"disable"`, they go to the first node that is available.
         replica (str | PathLike): The data directory of a node on this host. Session and stale
             reads outside a transaction then run in this process, on that node's database file.
+        replay_transactions (bool): Whether to repeat a transaction that a leader change has ended,
+            and to continue if every result is the same. The default is True.
         timeout (float): Maximum duration of a call in seconds, including retries. The default is
             60.
         connect_timeout (float): Maximum time in seconds to connect to a node. The default is 10.

@@ -137,7 +137,7 @@ class RetryMiddleware:
         state = RequestState(request)
         retries = TransactionRetries(MAX_RETRIES, lambda error: True)
         lost = {each: each.lost_transactions for each in _raftsql_connections()}
-        response = self._respond(request)
+        response = self._respond(request, retries)
         while isinstance(response, _RolledBack):
             if reason := state.obstacle():
                 logger.warning("Cannot retry %s %r: %s", request.method, request.path, reason)
@@ -151,12 +151,13 @@ class RetryMiddleware:
                     for connection, before in lost.items():
                         if connection.lost_transactions != before:
                             stack.enter_context(connection.isolated(_LOCKING))
-                response = self._respond(request)
+                response = self._respond(request, retries)
         return response
 
-    def _respond(self, request: HttpRequest) -> HttpResponse:
+    def _respond(self, request: HttpRequest, retries: TransactionRetries) -> HttpResponse:
         request.__dict__[_CHANGES] = {alias: _changes(alias) for alias in connections.settings}
-        return self.get_response(request)
+        with retries.attempt():
+            return self.get_response(request)
 
     def process_view(self, request: HttpRequest, *view: Any) -> None:
         """Record the number of commits before the view, and make the session's save retry.
@@ -200,7 +201,8 @@ def _save_session(request: HttpRequest, save: Callable[..., T], *args: Any, **kw
     retries = TransactionRetries(MAX_RETRIES, lambda error: True)
     while True:
         try:
-            return save(*args, **kwargs)
+            with retries.attempt():
+                return save(*args, **kwargs)
         except Exception as error:
             rollback = _rollback_behind(error)
             # An enclosing transaction has been rolled back too, so the whole view must run again.

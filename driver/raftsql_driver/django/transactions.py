@@ -17,14 +17,13 @@ from typing import Any
 from raftsql_common.frames import Begin, Run
 from raftsql_common.tokens import ascii_upper
 from raftsql_driver.conninfo import Options
-from raftsql_driver.errors import Error, TransactionLost, sql_error
+from raftsql_driver.errors import Error, sql_error
 from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState
-from raftsql_driver.steps import Pause, Steps
+from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.control import TransactionControl
 from raftsql_driver.transactions.remote import RemoteTransaction
-from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 
 class ManagedTransactions(TransactionControl):
@@ -85,29 +84,10 @@ class ManagedTransactions(TransactionControl):
     def send(
         self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
     ) -> Steps[StatementResult]:
-        """Send a statement, preceded by the deferred savepoints if it is the first write.
-
-        If the transaction is lost before the first write returns, the driver restarts the
-        transaction. Restarting is safe because the application hasn't seen any result from the
-        transaction yet.
-        """
-        if alone or not self._savepoints or (traits.reads and not traits.locks):
-            return (yield from super().send(run, traits, deadline, *texts, alone=alone))
-        began = self.current is None
-        retries = TransactionRetries(MAX_RETRIES, lambda error: True)
-        while True:
-            deferred, self._savepoints = self._savepoints, []
-            try:
-                yield from self._send_savepoints(deferred, deadline)
-                return (yield from super().send(run, traits, deadline, *texts, alone=alone))
-            except TransactionLost as error:
-                if not began or self._state.cluster.state.clock() >= deadline:
-                    raise
-                yield from self.rollback()
-                self._savepoints = deferred
-                if (delay := retries.next_delay(error)) is None:
-                    raise
-            yield Pause(delay)
+        """Send a statement, preceded by the deferred savepoints if it is the first write."""
+        if self._savepoints and not alone and (traits.locks or not traits.reads):
+            yield from self._send_savepoints(deadline)
+        return (yield from super().send(run, traits, deadline, *texts, alone=alone))
 
     def sync(self) -> Steps[None]:
         """Flush the pipeline.
@@ -117,13 +97,16 @@ class ManagedTransactions(TransactionControl):
         if self._savepoints and any(
             traits.locks or not traits.reads for _, traits, _ in self.queue or ()
         ):
-            deferred, self._savepoints = self._savepoints, []
-            yield from self._send_savepoints(deferred, self._state.deadline(None))
+            yield from self._send_savepoints(self._state.deadline(None))
         yield from super().sync()
 
-    def _send_savepoints(self, deferred: list[tuple[str, str]], deadline: float) -> Steps[None]:
+    def _send_savepoints(self, deadline: float) -> Steps[None]:
+        deferred, self._savepoints = self._savepoints, []
+        begins = self.current is None
         for _, sql in deferred:
             yield from self._savepoint(statement_traits(sql), sql, deadline, precedes_write=True)
+        if begins and self.current is not None:
+            self.current.transcript.claim = None  # The application doesn't know of the lock yet.
 
     @property
     def is_active(self) -> bool:

@@ -99,6 +99,8 @@ class RemainingRows:
             step.deadline = deadline
             outcome = yield step
         if type(outcome) is Page:
+            if self.transaction is not None:
+                self.transaction.transcript.add_page(self.number, outcome)
             self.number = outcome.cursor
             return outcome
         reason = "the response contained no rows"

@@ -88,6 +88,7 @@ class Executor:
     def interrupt(self) -> None:
         """Cancel the running statement."""
         self.state.check_open()
+        self.transactions.interrupt()
         self.state.interrupt()
 
     def execute(

@@ -107,6 +107,8 @@ def finish(executor: Executor, cursor: AnyCursor, attempt: Attempt, outcome: Any
     if type(owner) is WriteSession:
         owner.last_response_at = state.cluster.state.clock()
         owner.acknowledge(request.frame.sequence)
+    elif type(owner) is RemoteTransaction:
+        owner.transcript.add(request.frame, outcome)
     result = StatementResult(done, page, outcome.index, request.node, request.serial)
     state.record(traits, result)
     cursor._set_result(traits, result, state.last_rowid)
@@ -124,7 +126,7 @@ def _retry(executor: Executor, attempt: Attempt, outcome: Any) -> Steps[Statemen
     run = request.frame
     first = (request, outcome)
     if type(owner) is RemoteTransaction:
-        return owner.unpack_result(request, outcome)
+        return (yield from owner.finish(request, outcome))
     if type(owner) is WriteSession:
         return (yield from retries.write(cluster, run, request.deadline, owner, first))
     return (yield from retries.read(cluster, run, request.deadline, first))

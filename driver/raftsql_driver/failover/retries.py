@@ -10,7 +10,8 @@ rules:
    applies it only once. If there is no result by the deadline, `OutcomeUnknown` is raised.
 3. A read is idempotent, so it is always retried. A spread read (see `rotation`) is retried on the
    leader, which never has to catch up.
-4. In a transaction, only the first statement and COMMIT are retried. See `transaction`.
+4. In a transaction, only the first statement and COMMIT are retried by themselves. After any other
+   loss, `transactions.remote` may resume the whole transaction.
 5. A statement that may have crashed a leader is not executed again. See `LostLeaders`.
 6. A VACUUM is repeated for as long as the cluster reports progress, even beyond the deadline.
 """
@@ -153,6 +154,7 @@ class Retries:
     in_doubt: bool = False
     """Whether an earlier attempt may have been applied, or may still be."""
     attempts: int = 0
+    first_loss: Lost | None = None
     previous_failure: str = ""
     """The reason why the previous attempt failed."""
     lost_leaders: LostLeaders = field(default_factory=LostLeaders)
@@ -170,6 +172,7 @@ class Retries:
             self.state.rotation.exclude(request.node, now)
         if type(outcome) is Lost:
             self.in_doubt |= outcome.sent and not self.idempotent
+            self.first_loss = self.first_loss or outcome
             self.lost_leaders.add(outcome)
             if outcome.fatal:
                 raise self.final(Unavailable(outcome.reason))

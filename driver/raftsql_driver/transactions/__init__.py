@@ -3,6 +3,7 @@
 - `control` decides when a connection's transactions begin and end. Start reading there.
 - `blocks` implements the `transaction()` and `pipeline()` context managers on top of `control`.
 - `remote` is the protocol for one transaction.
+- `transcript` records a transaction, so that `remote` can resume it after a leader change.
 - `retries` decides whether a whole transaction is run again.
 - `bulk` wraps a large `executemany` in a transaction that the application never sees.
 """

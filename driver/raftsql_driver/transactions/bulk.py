@@ -88,6 +88,7 @@ def _write_in_transaction(
     next_deadline: Callable[[], float],
 ) -> Steps[StatementResult]:
     transaction = RemoteTransaction(state, Begin.IMMEDIATE)
+    transaction.transcript.discard("executemany() repeats its own transaction")
     results: list[Done] = []
     rows_sent = 0
     try:

@@ -24,6 +24,8 @@ from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.remote import (
     BEGINS,
+    INTERRUPTED,
+    REPLAY_DISABLED,
     SERIALIZABLE,
     RemoteTransaction,
     read_latest_state,
@@ -217,6 +219,8 @@ class TransactionControl:
             self.forget_conflict()
         self.owner = threading.get_ident()
         self.current = RemoteTransaction(self._state.cluster.state, begin)
+        if not self._state.address.replay_transactions:
+            self.current.transcript.discard(REPLAY_DISABLED)
         return self.current
 
     def send(
@@ -335,6 +339,11 @@ class TransactionControl:
         self.current = None
         self._state.settings &= ~statements.SETTINGS["defer_foreign_keys"]
 
+    def interrupt(self) -> None:
+        """Keep a statement that the application is canceling from running on another leader."""
+        if (current := self.current) is not None:
+            current.transcript.discard(INTERRUPTED)
+
     def abandon(self) -> None:
         """Roll back without waiting, even if another thread owns the transaction."""
         if (current := self.current) is not None:
@@ -346,6 +355,7 @@ class TransactionControl:
         If another thread is still opening the transaction, that thread performs the rollback after
         the node has responded.
         """
+        transaction.transcript.discard("the connection was closed")
         transaction.lost = transaction.lost or errors.TransactionLost("the connection was closed")
         if transaction.open:
             self._state.cluster.send(transaction.abort())

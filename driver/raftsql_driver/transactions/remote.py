@@ -3,7 +3,11 @@
 A transaction is bound to one stream to the leader, and is rolled back if the stream closes. The
 driver retries only the first statement and COMMIT. The first statement is safe to retry because the
 application hasn't seen any result yet. COMMIT is safe because it has a sequence number, like any
-other write. If any other response is lost, the transaction is `lost` and can only be rolled back.
+other write.
+
+If a leader change ends the transaction, the driver *resumes* it: it repeats the `transcript` in a
+new transaction, and then the request that failed. A COMMIT is repeated only after it is known not
+to have been applied. If that is impossible, the transaction is `lost` and can only be rolled back.
 
 COMMIT may be sent together with a pipeline's statements. It then carries the number of statements
 in the transaction, and the leader rolls back unless that many have succeeded.
@@ -15,25 +19,29 @@ A COMMIT that follows it carries the number of statements too.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from msgspec import structs
 
 from raftsql_common.frames import (
     Begin,
+    Claim,
     Commit,
     Consistency,
     Done,
     ErrorCode,
     ErrorResponse,
     Failed,
+    Fetch,
     Page,
     Result,
     Rollback,
     Run,
+    Work,
 )
 from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.errors import (
@@ -42,6 +50,7 @@ from raftsql_driver.errors import (
     NotSupportedError,
     OutcomeUnknown,
     ProgrammingError,
+    QueryCancelled,
     ResultLost,
     TimedOut,
     TransactionLost,
@@ -49,6 +58,7 @@ from raftsql_driver.errors import (
 )
 from raftsql_driver.failover.retries import (
     ClusterState,
+    LostLeaders,
     Retries,
     StatementResult,
     budget_ms,
@@ -62,6 +72,11 @@ from raftsql_driver.failover.retries import (
 from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.sql.conversion import pack
 from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
+from raftsql_driver.transactions.retries import shared_lost_leaders
+from raftsql_driver.transactions.transcript import Exchange, RowDigest, Transcript
+
+log: Final = logging.getLogger("raftsql.transactions")
+"""Receives the outcome of each attempt to resume a transaction, at the INFO level."""
 
 BEGINS: Final = {
     "": Begin.DEFERRED,
@@ -87,11 +102,41 @@ response arrives."""
 MAX_SENT_AHEAD: Final = 32
 """Maximum number of statements whose responses have not been checked."""
 
+MAX_RESUMPTIONS: Final = 3
+"""Maximum number of attempts to resume a transaction in one call."""
+
+REPLAY_DISABLED: Final = "replay_transactions is off"
+INTERRUPTED: Final = "the application has called interrupt()"
+"""Two reasons for discarding a transcript, which change the error for a lost transaction."""
+
 _next_number: Final = count(1).__next__
 """Return a new transaction number. Numbers are unique in the process, so a COMMIT that is retried
 on another stream can't refer to a different transaction."""
 
 _BEGIN_IMMEDIATE: Final = pack("BEGIN IMMEDIATE", None)
+
+_BEGIN: Final = pack("BEGIN", None)
+
+
+@dataclass(slots=True, eq=False)
+class _Resumptions:
+    """The attempts to resume a transaction in one call."""
+
+    count: int = 0
+    lost_leaders: LostLeaders = field(default_factory=shared_lost_leaders)
+
+    def next_obstacle(self, loss: TransactionLost) -> str:
+        """Count an attempt, and return the reason why it must not be made, or an empty string."""
+        self.count += 1
+        if loss._lost is not None:
+            self.lost_leaders.add(loss._lost)
+        if self.lost_leaders.max_term:
+            return "one of its statements may have crashed the leader"
+        return f"it was lost {self.count} times" if self.count > MAX_RESUMPTIONS else ""
+
+
+class _NotResumable(Exception):
+    """The transaction can't be resumed, for the reason in the message."""
 
 
 @dataclass(slots=True, eq=False)
@@ -141,6 +186,7 @@ class RemoteTransaction:
     span: Any = None
     """The transaction's tracing span, and the span that was current in the application when the
     transaction began. See the `tracing` module."""
+    transcript: Transcript = field(default_factory=Transcript)
 
     @property
     def holds_lock(self) -> bool:
@@ -165,11 +211,29 @@ class RemoteTransaction:
         if self.reads_only and (not reads or self.begin is Begin.IMMEDIATE):
             yield from self._prepare_to_lock(deadline, reads=reads)
         if not self.open:
-            return (yield from self._open(run, deadline, pipelined, reads=reads))
+            return self.unpack_result(
+                *(yield from self._open(run, deadline, pipelined, reads=reads))
+            )
         request = self.make_request(run, deadline, pipelined)
-        outcome = yield from self._outcome_of(request)
-        yield from self._confirm(deadline)
-        return self.unpack_result(request, outcome)
+        return (yield from self.finish(request, (yield from self._outcome_of(request))))
+
+    def finish(self, request: Request, outcome: Any) -> Steps[StatementResult]:
+        """Return a statement's result. After a leader change, resume, and run it again."""
+        resumptions = None
+        while True:
+            try:
+                yield from self._confirm(request.deadline)
+                return self.unpack_result(request, outcome)
+            except TransactionLost as error:
+                if request.pipelined or not error._may_resume:
+                    raise
+                loss = error
+            if type(outcome) is Lost and outcome.sent:  # `loss` may belong to an earlier request.
+                loss._lost = outcome
+            resumptions = resumptions or _Resumptions()
+            yield from self._resume(loss, resumptions, request.deadline)
+            request = self.make_request(request.frame, request.deadline)
+            outcome = yield from self._outcome_of(request)
 
     @property
     def can_send_ahead(self) -> bool:
@@ -188,6 +252,7 @@ class RemoteTransaction:
         self.make_request(run, deadline)
         ticket = yield from self._outcome_of(Send(self.node, run, self.serial))
         self.sent_ahead.append(Wait(ticket, run, self.node, self.serial, deadline))
+        self.transcript.add(run, None)
 
     def _confirm(self, deadline: float) -> Steps[None]:
         """Raise the first error among the statements that were sent ahead."""
@@ -195,7 +260,7 @@ class RemoteTransaction:
         try:
             for wait in waits:
                 wait.deadline = deadline
-                self.unpack_result(wait, (yield from self._outcome_of(wait)))
+                self._unpack(wait, (yield from self._outcome_of(wait)))
         except Error as error:
             error.add_note("the error belongs to an earlier SAVEPOINT or RELEASE")
             self.lost = error
@@ -344,12 +409,19 @@ class RemoteTransaction:
             raise
 
     def unpack_result(self, step: Request | Wait, outcome: Any) -> StatementResult:
-        """Return the result of a statement in the open transaction, or raise its error."""
+        """Record the result of a statement in the open transaction, and return or raise it."""
+        if type(outcome) is Page or type(outcome) is Result:
+            self.transcript.add(step.frame, outcome)
+        return self._unpack(step, outcome)
+
+    def _unpack(self, step: Request | Wait, outcome: Any) -> StatementResult:
         if type(outcome) is Page or type(outcome) is Result:
             try:
                 return unpack_result(step, outcome)
             except Error as failure:
                 self.has_failed_statement = True
+                if failure._has_ended:
+                    self.transcript.discard("an earlier error had rolled it back")
                 if isinstance(failure, OutcomeUnknown):
                     self.lost = NotSupportedError("the driver did not understand a result")
                 raise
@@ -358,12 +430,14 @@ class RemoteTransaction:
         survivable = (ErrorCode.TIMEOUT, ErrorCode.CANCELLED, ErrorCode.BAD_REQUEST)
         if type(outcome) is Lost or outcome.error_code not in survivable:
             self.lost = error
+        else:
+            self.transcript.discard("a statement had timed out, or was canceled or rejected")
         raise error
 
     def _open(
         self, run: Run, deadline: float, pipelined: Sequence[Wait], *, reads: bool
-    ) -> Steps[StatementResult]:
-        """Run the transaction's first statement.
+    ) -> Steps[tuple[Request, Any]]:
+        """Run the transaction's first statement, and return its request and its response.
 
         The statement can be retried on any leader, because the application has seen no result yet.
         """
@@ -386,25 +460,28 @@ class RemoteTransaction:
                     yield self._discard(request)
                     raise
                 if self.open:
-                    return self.unpack_result(request, outcome)
+                    return request, outcome
                 yield self._discard(request)
                 if type(outcome) is Result:
                     check_not_fenced(decode_result(outcome.payload))
-                    return unpack_result(request, outcome)
+                    unpack_result(request, outcome)  # This raises the statement's error.
                 yield retries.next_pause(request, outcome)
                 run.max_term = 0 if is_harmless else retries.lost_leaders.max_term
         finally:
             run.begin = Begin.NO
 
     def _discard(self, request: Request) -> Send:
-        """Return the step that rolls back a failed attempt to open the transaction.
+        """Return the step that rolls back a failed attempt to open the transaction."""
+        self.serial = request.serial
+        return self._start_over()
 
-        The transaction gets a new number for its next attempt.
-        """
-        self.open, self.serial = False, request.serial
+    def _start_over(self) -> Send:
+        """Return the step that rolls back, and take a new number for the next attempt."""
         abort = self.abort()
+        self.open = False
         self.number = _next_number()
         self.statements = 0
+        self.sent_ahead = []
         return abort
 
     def commit(self, deadline: float) -> Steps[int]:
@@ -415,13 +492,23 @@ class RemoteTransaction:
         if self.reads_only:
             yield self.abort()
             return 0
-        try:
-            return (yield from self._commit(deadline, None))
-        except OutcomeUnknown:
-            raise
-        except Error:  # Nothing was committed, and an earlier error may explain why.
-            yield from self._confirm(deadline)
-            raise
+        resumptions = None
+        while True:
+            try:
+                return (yield from self._commit(deadline, None))
+            except OutcomeUnknown:
+                raise
+            except Error as error:  # Nothing was committed.
+                loss = error
+            try:
+                yield from self._confirm(deadline)  # An earlier error may explain why.
+            except Error as earlier:
+                if not (_may_resume(earlier) and _may_resume(loss)):
+                    raise
+            if not _may_resume(loss):
+                raise loss
+            resumptions = resumptions or _Resumptions()
+            yield from self._resume(loss, resumptions, deadline)
 
     def _commit(self, deadline: float, pipeline: _Pipeline | None) -> Steps[int]:
         while True:
@@ -438,8 +525,12 @@ class RemoteTransaction:
             if type(payload) is Done:
                 return int(result.index)
             if error := write_error(retries, session, payload, result.index):
-                if type(error) is TransactionLost:
+                if type(error) is TransactionLost:  # The log says that COMMIT was not applied.
+                    error._may_resume = True
+                    error._lost = retries.first_loss
                     self.lost = error
+                else:
+                    self.transcript.discard("an earlier COMMIT had failed")
                 raise error
             # The session has expired. Resend the COMMIT without a session, so it can't be retried.
 
@@ -509,6 +600,7 @@ class RemoteTransaction:
 
         A rollback can't fail. If the request is lost, the node rolls back when the stream closes.
         """
+        self.transcript.discard("the application has rolled it back")
         if not self.open:
             return
         abort = self.abort()
@@ -524,6 +616,90 @@ class RemoteTransaction:
     def abort(self) -> Send:
         """Return the step that rolls the transaction back without waiting."""
         return Send(self.node, Rollback(next_id(), self.number), self.serial)
+
+    # Resuming after a leader change.
+
+    def _resume(
+        self, loss: TransactionLost, resumptions: _Resumptions, deadline: float
+    ) -> Steps[None]:
+        """Continue in a new transaction that has the same results, or else raise `loss`."""
+        cause = loss
+        while not (reason := self.transcript.obstacle or resumptions.next_obstacle(cause)):
+            try:
+                yield from self._repeat_transcript(deadline)
+            except (Error, _NotResumable) as error:
+                if not _may_resume(error):
+                    reason = str(error)
+                    break
+                log.info("a transaction was lost again during its replay: %s", error)
+                cause = error
+            else:
+                statements = len(self.transcript.exchanges)
+                log.info("replayed a transaction after a failover (statements: %d)", statements)
+                return
+        if reason != REPLAY_DISABLED:
+            log.info("could not replay a transaction: %s", reason)
+            loss.args = (f"{loss}. The driver could not replay it: {reason}",)
+        self.lost = loss
+        if resumptions.count and reason == INTERRUPTED:  # A helper would retry `loss`.
+            raise QueryCancelled("the transaction was canceled during its replay") from loss
+        raise loss
+
+    def _repeat_transcript(self, deadline: float) -> Steps[None]:
+        """Replace the transaction with a new one, and roll that back unless all results match."""
+        transcript = self.transcript
+        exchanges = transcript.exchanges
+        try:
+            yield self._start_over()
+            self.lost = None
+            self._check_resumable()
+            transcript.claim = yield from self._reopen(exchanges[0].run, transcript.claim, deadline)
+            for number, exchange in enumerate(exchanges, 1):
+                self._check_resumable()
+                if not (yield from self._repeat(exchange, deadline)):
+                    raise _NotResumable(f"the result of statement {number} has changed")
+            self._check_resumable()
+        except BaseException:
+            self.interrupted()
+            yield self._start_over()
+            raise
+
+    def _check_resumable(self) -> None:
+        """Stop if another thread or task has closed or interrupted the connection."""
+        if reason := self.transcript.obstacle:
+            raise _NotResumable(reason)
+
+    def _reopen(self, first: Run, claim: Claim | None, deadline: float) -> Steps[Claim | None]:
+        """Begin with the settings and counters of `first`, and return the renewed claim."""
+        if claim is not None:
+            self.begin = Begin.IMMEDIATE
+        body = _BEGIN_IMMEDIATE if self.begin is Begin.IMMEDIATE else _BEGIN
+        run = structs.replace(first, work=Work.EXECUTE, body=body, max_term=0, claim=claim)
+        _, response = yield from self._open(run, deadline, (), reads=True)
+        renewed: Claim | None = response.claim
+        if claim is not None and renewed is None:
+            raise _NotResumable("the user may no longer write")
+        return None if claim is None else renewed
+
+    def _repeat(self, exchange: Exchange, deadline: float) -> Steps[bool]:
+        """Run a request again, and return whether its result is the same."""
+        begin = Begin.LOCK if exchange.run.body == _BEGIN_IMMEDIATE else Begin.NO
+        outcome = yield self.make_request(structs.replace(exchange.run, begin=begin), deadline)
+        if type(outcome) is Result:
+            return exchange.matches(outcome)
+        if type(outcome) is not Page:
+            raise _error_of(outcome)
+        digest = RowDigest(outcome.columns, outcome.rows)
+        while outcome.cursor:
+            timeout_ms = budget_ms(deadline - self.state.clock())
+            fetch = Fetch(next_id(), outcome.cursor, timeout_ms=timeout_ms, transaction=self.number)
+            outcome = yield Request(self.node, fetch, deadline, self.serial)
+            if type(outcome) is Result:  # The query has failed at a later row.
+                return False
+            if type(outcome) is not Page:
+                raise _error_of(outcome)
+            digest.add(outcome.rows)
+        return digest.value() == exchange.digest
 
 
 def read_latest_state(run: Run) -> None:
@@ -559,6 +735,10 @@ def _has_begun(outcome: Any) -> bool:
     return payload.row > 0 or payload.code & 0xFF == SQLITE_CONSTRAINT
 
 
+def _may_resume(error: Exception) -> TypeGuard[TransactionLost]:
+    return isinstance(error, TransactionLost) and error._may_resume
+
+
 def _error_of(outcome: Any) -> Error:
     """Return the exception for a request in an open transaction that got no result."""
     if type(outcome) is Lost:
@@ -566,9 +746,12 @@ def _error_of(outcome: Any) -> Error:
             return TimedOut("timed out waiting for a response; the transaction was rolled back")
         error = _rolled_back(outcome.reason)
         error._lost = outcome
+        error._may_resume = not outcome.fatal
         return error
     if outcome.error_code in TRANSIENT:
-        return _rolled_back(outcome.message or ErrorCode(outcome.error_code).name)
+        error = _rolled_back(outcome.message or ErrorCode(outcome.error_code).name)
+        error._may_resume = outcome.error_code != ErrorCode.OVERLOADED
+        return error
     return from_error_response(outcome)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final, TypeAlias
 
 from raftsql_driver.errors import TransactionLost, suspected_of_crash
@@ -15,6 +17,19 @@ MAX_RETRIES: Final = 10
 _MAX_BACKOFF_S: Final = 1.0
 
 IsRetryable: TypeAlias = Callable[[Exception], bool]
+
+_lost_by_helper: Final[ContextVar[Sequence[LostLeaders]]] = ContextVar("lost_leaders", default=())
+"""A list that holds a helper's count during an attempt. It is emptied afterward, because a task
+that the attempt starts keeps a copy of the context."""
+
+
+def shared_lost_leaders() -> LostLeaders:
+    """Return the count of lost leaders for a transaction that the driver is about to resume.
+
+    A retry helper repeats the same statements, so it shares its count. Otherwise a statement that
+    crashes leaders would get further attempts.
+    """
+    return next(iter(_lost_by_helper.get()), LostLeaders())
 
 
 class TransactionRetries:
@@ -31,6 +46,16 @@ class TransactionRetries:
         A lost transaction is no reason for that. Many are lost at once, and the slow readers among
         them would then block all writers in turn.
         """
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Mark a block as one attempt at the transaction."""
+        token = _lost_by_helper.set(shared := [self._lost_leaders])
+        try:
+            yield
+        finally:
+            shared.clear()
+            _lost_by_helper.reset(token)
 
     def next_delay(self, error: Exception) -> float | None:
         """Return the seconds to wait before the next attempt, or None if the error is not retried.

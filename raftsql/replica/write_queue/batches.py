@@ -32,21 +32,26 @@ from raftsql.engine.errors import Detour
 from raftsql.engine.writes import chunks
 from raftsql.engine.writes.plain import PlainPath, obstacle
 from raftsql.engine.writes.uncommitted import Executed
-from raftsql.raft.ready import DropReason, ProposalDropped
+from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.requests import (
     PendingWrites,
     StatementCheck,
     Write,
     is_abandoned,
-    not_leader,
     out_of_time,
     reject_as_suspect,
 )
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Purpose, WriteLock
-from raftsql.replica.write_queue.proposer import Proposer
-from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
+from raftsql.replica.write_queue.proposer import Proposer, rejection_of
+from raftsql.sql.commands import (
+    REQUIRED_CLUSTER_VERSION,
+    VISIBLE_KINDS,
+    CommandKind,
+    ErrorCode,
+    encode_command,
+)
 from raftsql.sql.cost import Obstacle
 
 MAX_BATCH_MS: Final = 50
@@ -147,6 +152,8 @@ class WriteBatcher:
         is_on_top = bool(self._commits)
         batch = self._batch = _Batch(self._take(is_on_top=is_on_top))
         writes = [write for write in batch.writes if write.kind is CommandKind.WRITE]
+        if self._lock.last_claim and any(write.kind in VISIBLE_KINDS for write in batch.writes):
+            self._lock.last_claim = None
         if writes:
             clock_ms = self._proposer.next_clock()
             try:
@@ -175,10 +182,10 @@ class WriteBatcher:
         return taken
 
     def propose_directly(self, write: Write) -> None:
-        """Propose a command without waiting for the log to be applied, on a stuck leader."""
+        """Propose a command at once. No writer may be executing, or have a pending commit."""
         proposal = self._proposer.propose([write], [self._command(write)])
         if isinstance(proposal, ProposalDropped):
-            write.reply.rejected(*_rejection(proposal))
+            write.reply.rejected(*rejection_of(proposal))
 
     def _execute_plain(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
         """Execute `writes` on the plain path, until the batch is full. Raises Detour."""
@@ -306,7 +313,7 @@ class WriteBatcher:
                 withdraw = partial(self._io.machine.uncommitted.withdraw, executed[0])
                 self._io.on_database(withdraw, short=False)
             for write in writes:
-                write.reply.rejected(*_rejection(dropped))
+                write.reply.rejected(*rejection_of(dropped))
 
     def abort(self, error_code: ErrorCode, reason: str, *, is_deposed: bool = False) -> None:
         """Interrupt and reject the executing batch, because this node can no longer lead."""
@@ -329,14 +336,3 @@ class WriteBatcher:
         self._lock.release(self)
         if self._writes.queued:
             self.take_place()
-
-
-def _rejection(dropped: ProposalDropped) -> tuple[ErrorCode, str]:
-    """Convert the reason for a dropped proposal to an error code and message for the client."""
-    match dropped.reason:
-        case DropReason.NOT_LEADER | DropReason.NO_LEADER:
-            return ErrorCode.NOT_LEADER, not_leader(dropped.leader)
-        case DropReason.TRANSFERRING:
-            return ErrorCode.NOT_LEADER, "leadership is being transferred"
-        case _:
-            return ErrorCode.OVERLOADED, dropped.reason.value

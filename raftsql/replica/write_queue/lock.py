@@ -12,6 +12,8 @@ The lock has at most one holder, and one queue. Writers hold it for three purpos
 
 The only voter of a cluster also holds the lock while it runs VACUUM.
 
+After a leader change, the transactions that held the previous leader's lock go first (`claims.py`).
+
 `request` and `release` only change the state of the lock. The replica's loop calls `grant`, so one
 writer's call never runs another writer's code.
 """
@@ -21,6 +23,8 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum, auto
 from typing import Final, Protocol
+
+from raftsql.sql.commands import Claim
 
 MAX_WAITING_TRANSACTIONS = 4_096
 """Maximum number of transactions that wait for the write lock. Further ones are rejected."""
@@ -72,6 +76,13 @@ class WriteLock:
         """Whether `grant` may have something to do."""
         self.is_closed = False
         """Whether a leadership transfer is pending, so that new transactions must not queue."""
+        self.is_reserved = False
+        """Whether a new leader is waiting for claims. No writer gets the lock in the meantime."""
+        self.last_claim: Claim | None = None
+        """Only claims after this one can be honored. It starts at the beginning of the previous
+        leader's term, and becomes None once an ordinary writer has had the lock."""
+        self._claims: dict[Contender, Claim] = {}
+        """The writers at the front of the queue that have a claim."""
 
     @property
     def waiting_transactions(self) -> int:
@@ -108,9 +119,16 @@ class WriteLock:
             self._next_batch = contender
         self.is_due = self.holder is None
 
+    def reclaim(self, contender: Contender, claim: Claim) -> None:
+        """Queue a writer behind the earlier claims, but ahead of all ordinary writers."""
+        self._queue.insert(sum(other <= claim for other in self._claims.values()), contender)
+        self._claims[contender] = claim
+        self.is_due = self.holder is None
+
     def withdraw(self, contender: Contender) -> None:
         """Remove a waiting transaction from the queue."""
         self._queue.remove(contender)
+        self._claims.pop(contender, None)
         self.recheck()
 
     def release(self, holder: Contender) -> None:
@@ -119,7 +137,7 @@ class WriteLock:
         self.holder, self.is_due = None, bool(self._queue)
         if holder.purpose is Purpose.TRANSACTION and self._next_batch is not None:
             self._queue.remove(self._next_batch)
-            self._queue.appendleft(self._next_batch)
+            self._queue.insert(len(self._claims), self._next_batch)
 
     def give_back(self, batch: Contender) -> None:
         """Free the lock, because a batch turns out to be unable to execute. It stays first."""
@@ -133,9 +151,15 @@ class WriteLock:
 
     def grant(self, now_ms: int) -> None:
         """Grant the lock to the queued writers in order, until one keeps it or has to wait."""
-        while self.holder is None and self._queue and self._queue[0].can_execute:
+        while (
+            self.holder is None
+            and self._queue
+            and not self.is_reserved
+            and self._queue[0].can_execute
+        ):
             contender = self.holder = self._queue.popleft()
             self._granted_ms = now_ms
+            self._claims.pop(contender, None)
             if contender is self._next_batch:
                 self._next_batch = None
             contender.lock_granted()

@@ -8,7 +8,7 @@ log's memory use, and the amount of data that a heartbeat can be queued behind.
 A series ends in one of three ways:
 
 * The owner of the write proposes the final entry, as it would propose a small write.
-* The write is rolled back, for example because its client has disconnected. A DISCARD_CHUNKS entry
+* The write is rolled back, for example because its client has disconnected. An ABORT entry
   is proposed instead.
 * This node loses leadership. The first entry of the next leader discards the chunks.
 """
@@ -24,10 +24,10 @@ from raftsql.engine.statements.headers import header_of
 from raftsql.engine.writes.chunks import RequestLog
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.interface import WriteInputs
-from raftsql.raft.ready import ProposalDropped, Proposed
-from raftsql.replica.requests import PendingWrites, Write
+from raftsql.raft.ready import DropReason, ProposalDropped, Proposed
+from raftsql.replica.requests import PendingWrites, Write, not_leader
 from raftsql.replica.write_queue.io import WriterIO
-from raftsql.sql.commands import CommandKind, encode_command
+from raftsql.sql.commands import CommandKind, ErrorCode, encode_command
 
 MAX_CHUNKS_IN_FLIGHT: Final = 2
 """Maximum number of chunks that are proposed but not yet applied on the leader.
@@ -88,6 +88,12 @@ class Proposer:
         self._end_series()
         return proposal
 
+    def propose_abort(self) -> None:
+        """Record in the log that the holder of the write lock was rolled back."""
+        self.propose(
+            [], [encode_command(CommandKind.ABORT, b"", clock_ms=self.next_clock(), seed=0)]
+        )
+
     def start_chunks(
         self, command: Executed, is_wanted: Callable[[], bool], finish: Callable[[], None]
     ) -> None:
@@ -130,7 +136,7 @@ class Proposer:
         if series.is_wanted():
             series.finish()
         if self._series is series:
-            self.propose([], [_command(CommandKind.DISCARD_CHUNKS, b"", series)])
+            self.propose([], [_command(CommandKind.ABORT, b"", series)])
 
     def _end_series(self) -> None:
         series, self._series, self.has_chunks = self._series, None, False
@@ -140,3 +146,14 @@ class Proposer:
 
 def _command(kind: CommandKind, body: bytes, series: _Series) -> bytes:
     return encode_command(kind, body, clock_ms=series.clock_ms, seed=0)
+
+
+def rejection_of(dropped: ProposalDropped) -> tuple[ErrorCode, str]:
+    """Convert the reason for a dropped proposal to an error code and message for the client."""
+    match dropped.reason:
+        case DropReason.NOT_LEADER | DropReason.NO_LEADER:
+            return ErrorCode.NOT_LEADER, not_leader(dropped.leader)
+        case DropReason.TRANSFERRING:
+            return ErrorCode.NOT_LEADER, "leadership is being transferred"
+        case _:
+            return ErrorCode.OVERLOADED, dropped.reason.value

@@ -23,6 +23,7 @@ from raftsql.replica.write_queue.transactions import (
 )
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
+    Claim,
     CommandKind,
     Counters,
     ErrorCode,
@@ -132,10 +133,12 @@ class TransactionScheduler:
         mode: Mode,
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
+        previous_claim: Claim | None = None,
     ) -> ClientTransaction:
         """Return a new transaction, which is already aborted if the node cannot accept it.
 
         `client` is the name under which the transaction appears in the node's status.
+        `previous_claim` is that of a transaction that held an earlier leader's write lock.
         """
         transaction = ClientTransaction(
             self._context,
@@ -144,6 +147,7 @@ class TransactionScheduler:
             mode=mode,
             client=client,
             counters=counters,
+            previous_claim=previous_claim,
         )
         self.transactions[transaction] = None
         if reason := self._unavailable():
@@ -176,13 +180,15 @@ class TransactionScheduler:
         if is_deposed and (holder := self.holder) is not None:
             holder[0].suspect_statement()
         self.reopen()
-        self.reset("the node lost leadership")
+        for transaction in list(self.transactions):
+            transaction.end(ErrorCode.NOT_LEADER, "the node lost leadership")
+        self._commits.discard()
 
     def abort_open_transaction(self, reason: str) -> None:
         """Roll back the transaction that holds the write lock, if there is one."""
         if (holder := self.holder) is not None:
             message = f"the transaction was rolled back: {reason}"
-            holder[0].end(ErrorCode.TRANSACTION_ABORTED, message)
+            holder[0].revoke(ErrorCode.TRANSACTION_ABORTED, message)
 
     def expire(self, now_ms: int) -> None:
         """Roll back the transactions that have timed out or whose clients have stopped waiting."""
@@ -243,4 +249,4 @@ def _uncontended_idle_ms(transaction: ClientTransaction) -> int:
 
 def _time_out(transaction: ClientTransaction, name: str, timeout_ms: int, problem: str) -> None:
     problem += ". The transaction was rolled back, and nothing was applied"
-    transaction.end(ErrorCode.TRANSACTION_TIMEOUT, timeout_message(name, timeout_ms, problem))
+    transaction.revoke(ErrorCode.TRANSACTION_TIMEOUT, timeout_message(name, timeout_ms, problem))

@@ -62,14 +62,16 @@ from raftsql.replica.requests import (
     out_of_time,
     reject_as_suspect,
 )
+from raftsql.replica.write_queue.claims import is_superseded
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Purpose, WriteLock
-from raftsql.replica.write_queue.proposer import Proposer
+from raftsql.replica.write_queue.proposer import Proposer, rejection_of
 from raftsql.replica.write_queue.spool_cursor import SpoolCursor
 from raftsql.sql.commands import (
     DEFAULT_OPTIONS,
     ZERO_COUNTERS,
+    Claim,
     Counters,
     Done,
     ErrorCode,
@@ -220,6 +222,7 @@ class ClientTransaction:
         mode: Mode,
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
+        previous_claim: Claim | None = None,
     ) -> None:
         self._context = context
         self._node = context.node
@@ -233,6 +236,9 @@ class ClientTransaction:
         self.purpose = Purpose.REQUEST if mode is Mode.CONCURRENT else Purpose.TRANSACTION
         self.hold = Hold()
         """The statistics of the current or most recent hold of the write lock."""
+        self._previous_claim = previous_claim
+        self.claim: Claim | None = None
+        """The transaction's claim, once it keeps the write lock. See `claims.py`."""
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
@@ -260,7 +266,7 @@ class ClientTransaction:
         self._required_successes = 0
         self._has_failed_commit = False
         self.began_ms = self._touched_ms = self._node.now
-        self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
+        self.ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
 
     @property
     def is_commit_accepted(self) -> bool:
@@ -299,7 +305,7 @@ class ClientTransaction:
         instead.
         """
         if self.has_ended:
-            request.reply.rejected(*self._ended_by)
+            request.reply.rejected(*self.ended_by)
         elif self._commit is not None:
             request.reply.rejected(ErrorCode.BAD_REQUEST, "the transaction is being committed")
         elif read is not None and self.reads_from_view:
@@ -312,6 +318,8 @@ class ClientTransaction:
     def _try_without_lock(self, request: TransactionRequest) -> bool:
         """Run a trial on the plain path if no other writer is in the way. Return whether it ran."""
         if len(self._requests) > 1 or self._lock.holder is not None or self._lock.is_closed:
+            return False
+        if self._lock.last_claim is not None:  # A trial could take a resumed transaction's rowids.
             return False
         if not (self._proposer.term and self._commits.admits(self.settings)):
             return False
@@ -326,7 +334,7 @@ class ClientTransaction:
         If fewer than `required_successes` requests have succeeded by then, roll back instead.
         """
         if self.state is State.ABORTED:
-            write.reply.rejected(*self._ended_by)
+            write.reply.rejected(*self.ended_by)
         elif self.state is State.FINISHED or self._commit is not None:
             write.reply.rejected(
                 ErrorCode.OUTCOME_UNKNOWN, "the transaction is already being committed"
@@ -344,20 +352,32 @@ class ClientTransaction:
         self._finish_reading()
         self.end(ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back")
 
+    def revoke(self, error_code: ErrorCode, reason: str) -> None:
+        """Roll back by the leader's decision, which a later leader must not undo.
+
+        An idle client may learn of the decision only after a failover, so it goes into the log.
+        """
+        has_claim = self.claim is not None and not self.has_ended
+        self.end(error_code, reason)
+        if has_claim:
+            self._proposer.propose_abort()
+
     def suspect_statement(self) -> None:
-        """Reject the request that runs SQL on a deposed leader. Call `abort` next."""
+        """Reject the request that runs SQL on a deposed leader. Call `end` next."""
         if self.state in (State.OPENING, State.EXECUTING) and self._requests:
             reject_as_suspect(self._requests.popleft())
 
     def abort(self, reason: str) -> None:
         """Roll back because this node can't continue the transaction.
 
-        If the client has seen no result, the driver retries on another node.
+        The driver continues on another node, unless a request of its own may be the cause.
         """
         if self.state in (State.WAITING, State.ABSENT, State.OPENING) and not self.has_responded:
             self.end(ErrorCode.NOT_LEADER, reason)
-        else:
+        elif self._lock.holder is self and (self._requests or self._commit is not None):
             self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
+        else:
+            self.end(ErrorCode.SHUTTING_DOWN, reason)
 
     def end(self, error_code: ErrorCode, reason: str) -> None:
         """Roll back unless COMMIT was accepted, and reject all requests with this reason."""
@@ -366,7 +386,7 @@ class ClientTransaction:
         if self.state is State.WAITING:
             self._lock.withdraw(self)
         self.state = State.ABORTED
-        self._ended_by = (error_code, reason)
+        self.ended_by = (error_code, reason)
         if self._view is not None:
             self._view.close()
             self._view = None
@@ -494,11 +514,27 @@ class ClientTransaction:
         elif self._lock.is_full:
             reason = "too many transactions are waiting for the write lock; try again later"
             self.end(ErrorCode.OVERLOADED, reason)
+        elif self._previous_claim is not None:
+            if self._check_claim(self._previous_claim):
+                self.state = State.WAITING
+                self._lock.reclaim(self, self._previous_claim)
         else:
             self.state = State.WAITING
             if self._view is not None:
                 self._view.finish()  # The validation needs only its position and its read set.
             self._lock.request(self)
+
+    def _check_claim(self, claim: Claim) -> bool:
+        """Return whether the leader can honor a claim. If not, end the transaction."""
+        node = self._node
+        last = self._lock.last_claim
+        if claim.term > node.term or node.transferring_to:
+            self.end(ErrorCode.NOT_LEADER, TRANSFERRING)
+        elif claim.term == node.term:
+            self.end(ErrorCode.TRANSACTION_ABORTED, "the leader has not changed")
+        elif last is None or claim <= last or is_superseded(node.log, claim):
+            self.end(ErrorCode.TRANSACTION_ABORTED, "another writer may have had the write lock")
+        return not self.has_ended
 
     @property
     def can_execute(self) -> bool:
@@ -519,6 +555,9 @@ class ClientTransaction:
         now_ms = self._node.now
         self.hold = Hold(since_ms=now_ms, counted_ms=now_ms)
         self.state = State.IDLE
+        if self._previous_claim is not None and not self._check_claim(self._previous_claim):
+            return
+        self._lock.last_claim = self._previous_claim  # An ordinary transaction ends all claims.
         if self.mode is not Mode.CONCURRENT:
             self._begin_ordinary()
         elif self._open is None:
@@ -681,6 +720,8 @@ class ClientTransaction:
             return
         request = self._requests.popleft()
         self.has_responded = True
+        if self.claim is None and self._lock.holder is self and not self._is_optimistic:
+            self.claim = Claim(self._proposer.term, self._node.log.last.index)
         if result is ABANDONED:
             self._abandon(request, "the statement finished")
         elif isinstance(result, LargeResult):
@@ -761,9 +802,12 @@ class ClientTransaction:
             self.state = State.FINISHED
             self._leave()
         else:
-            reason = f"the transaction was rolled back: {dropped}"
-            self.end(ErrorCode.TRANSACTION_ABORTED, reason)
-            write.reply.rejected(ErrorCode.TRANSACTION_ABORTED, reason)
+            error_code, reason = rejection_of(dropped)
+            if error_code is not ErrorCode.NOT_LEADER:
+                error_code = ErrorCode.TRANSACTION_ABORTED
+                reason = f"the transaction was rolled back: {reason}"
+            self.end(error_code, reason)
+            write.reply.rejected(error_code, reason)
 
     def _finish_without_command(self, write: Write) -> None:
         self.state = State.FINISHED
@@ -848,5 +892,7 @@ class _ViewReply(Struct):
         pass
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:
+        if self.transaction.state is State.ABORTED:  # That is why the read view was closed.
+            error_code, message = self.transaction.ended_by
         self.reply.rejected(error_code, message)
         self.transaction.view_read_finished()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -676,7 +676,8 @@ def test_run_transaction_takes_write_lock_only_after_a_conflict(
         connection.execute(INSERT)
         return "done"
 
-    assert table.run_transaction(work) == "done"
+    with closing(connect(server.url, replay_transactions=False)) as connection:
+        assert connection.run_transaction(work) == "done"
     assert modes == ["DEFERRED", "DEFERRED", "IMMEDIATE", "IMMEDIATE"]
     assert server.query("SELECT count(*) FROM t") == [(2,)]
 
@@ -792,7 +793,7 @@ def test_connection_reports_last_responding_node(three: FakeServer) -> None:
 
 
 def test_connection_reports_lost_transaction(three: FakeServer) -> None:
-    connection = connect(three.url)
+    connection = connect(three.url, replay_transactions=False)
     assert not connection.transaction_lost
     connection.execute("CREATE TABLE t(a)")
     connection.execute("INSERT INTO t VALUES(1)")

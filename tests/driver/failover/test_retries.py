@@ -12,7 +12,7 @@ from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.execution.cursor_base import RemainingRows
 from raftsql_driver.failover import retries, session
-from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.remote import REPLAY_DISABLED, RemoteTransaction
 from raftsql_driver.transactions.retries import TransactionRetries
 from tests.driver.scripted import (
     LATE,
@@ -542,6 +542,7 @@ def test_failed_later_statement_leaves_transaction_open() -> None:
 def test_lost_transaction_raises_until_rollback(failure: Any) -> None:
     script = Script().with_session()
     current = begin_transaction(script)
+    current.transcript.discard(REPLAY_DISABLED)
     with pytest.raises(errors.TransactionLost):
         statement(script, current, failure)
     with pytest.raises(errors.TransactionLost, match="roll back first"):
@@ -677,6 +678,7 @@ def test_lost_commit_is_retried_with_same_sequence() -> None:
 def test_unapplied_commit_raises_retryable_error(rejected_commit: Any) -> None:
     script = Script().with_session()
     current = begin_transaction(script)
+    current.transcript.discard(REPLAY_DISABLED)
     with pytest.raises(errors.SerializationFailure):
         commit(script, current, LOST, rejected_commit)
     assert current.lost is not None
@@ -689,6 +691,7 @@ def test_unapplied_commit_raises_retryable_error(rejected_commit: Any) -> None:
 def test_undelivered_commit_is_not_applied(failure: Any) -> None:
     script = Script().with_session()
     current = begin_transaction(script)
+    current.transcript.discard(REPLAY_DISABLED)
     with pytest.raises(errors.TransactionLost):
         commit(script, current, failure)
 

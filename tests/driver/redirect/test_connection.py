@@ -283,7 +283,8 @@ def test_explicit_autocommit_follows_rules_of_sqlite3(server: FakeServer, table:
 def test_failed_commit_ends_lost_transaction(
     server: FakeServer, table: Any, options: Any, later: list[str]
 ) -> None:
-    with closing(redirected.connect(redirected.Target(server.url), "", **options)) as connection:
+    target = redirected.Target(f"{server.url}?replay_transactions=false")
+    with closing(redirected.connect(target, "", **options)) as connection:
         connection.execute("INSERT INTO t(a) VALUES (1)")
         server.faults.break_before = 1
         with pytest.raises(raftsql.TransactionLost):
@@ -309,6 +310,7 @@ def program(server: FakeServer, table: Any) -> Iterator[Any]:
 def lose_transaction(server: FakeServer, connection: Any, begin: str = "BEGIN") -> None:
     connection.execute(begin)
     connection.execute("INSERT INTO t(a) VALUES (1)")
+    connection.execute("SELECT random()")  # A replay gets another result.
     server.faults.break_before = 1
     with pytest.raises(raftsql.TransactionLost):
         connection.execute("INSERT INTO t(a) VALUES (2)")

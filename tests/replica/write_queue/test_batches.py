@@ -185,6 +185,7 @@ def test_leadership_lost_after_proposal_follows_the_log(
 def test_new_leader_applies_its_whole_log_before_it_executes(leader: ReplicaHarness) -> None:
     leader.write(INSERT, "old term")
     leader.pump()
+    leader.node.drained_term = leader.node.term  # A reservation would delay the write too.
     leader.lose_leadership()
     leader.io.sent.clear()
     while not leader.io.sent:

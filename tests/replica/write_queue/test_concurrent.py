@@ -477,8 +477,8 @@ def test_restore_is_conflict(node: ReplicaHarness, step: str) -> None:
 def test_leader_change_before_commit_aborts_transaction(leader: ReplicaHarness) -> None:
     first, second = started(leader, INSERT), started(leader, INSERT)
     leader.lose_leadership()
-    assert first.commit().error_code is ErrorCode.TRANSACTION_ABORTED
-    assert second.commit().error_code is ErrorCode.TRANSACTION_ABORTED
+    assert first.commit().error_code is ErrorCode.NOT_LEADER
+    assert second.commit().error_code is ErrorCode.NOT_LEADER
     index = leader.node.log.last.index + 1
     leader.replicate(command(index, leader.node.term, "INSERT INTO t (y) VALUES ('new')"))
     assert leader.rows("SELECT * FROM t") == [[1, "new"]]
@@ -497,7 +497,7 @@ def test_leader_change_during_commit_applies_all_or_nothing(
     assert leader.rows("SELECT x FROM t") == ([[1], [2], [9]] if survives else [[9]])
     assert reply.response_count == 1
     assert survives or not reply.results
-    assert above.commit().error_code is ErrorCode.TRANSACTION_ABORTED
+    assert above.commit().error_code is ErrorCode.NOT_LEADER
 
 
 def test_abandoned_transaction_times_out_and_releases_rowids(node: ReplicaHarness) -> None:

@@ -461,7 +461,7 @@ def test_aborted_transaction_repeats_reason(leader: ReplicaHarness) -> None:
     client.execute("INSERT INTO t (y) VALUES ('a')")
     leader.lose_leadership()
     for reply in (client.execute("SELECT 1"), client.select("SELECT 1"), client.commit()):
-        assert reply.error_code is ErrorCode.TRANSACTION_ABORTED
+        assert reply.error_code is ErrorCode.NOT_LEADER
         assert "lost leadership" in reply.messages[0]
 
 
@@ -565,9 +565,7 @@ def test_reading_transaction_is_aborted_on_leadership_loss(leader: ReplicaHarnes
     leader.lose_leadership()
     index = leader.node.log.last.index
     leader.replicate(command(index + 1, leader.node.term, "INSERT INTO t DEFAULT VALUES"))
-    assert (
-        client.execute("INSERT INTO t (y) VALUES ('a')").error_code is ErrorCode.TRANSACTION_ABORTED
-    )
+    assert client.execute("INSERT INTO t (y) VALUES ('a')").error_code is ErrorCode.NOT_LEADER
     assert leader.io.readers.holds == 0
 
 
