@@ -93,7 +93,9 @@ class Result:
     writes: int
     executed: int
     plain: int
-    """See `Outcome` for these two counts."""
+    resumed: int
+    not_resumed: int
+    """See `Outcome` for these four counts."""
     work: list[WorkloadCounts]
     faults: list[FaultImpact]
     longest: WritePause
@@ -137,6 +139,8 @@ def result_of(outcome: Outcome) -> Result:
         writes=len(outcome.writes()),
         executed=outcome.executed,
         plain=outcome.plain,
+        resumed=outcome.resumed,
+        not_resumed=outcome.not_resumed,
         work=work,
         faults=faults,
         longest=longest_of(pauses),

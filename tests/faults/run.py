@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import subprocess
 import time
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 import raftsql
 from raftsql_common.routing import MAIN
+from raftsql_driver.transactions import remote
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.checkers import logs
@@ -86,6 +88,9 @@ class Outcome:
     """The number of writes and transactions that the leaders have executed."""
     plain: int = 0
     """The number of those that took only the plain path."""
+    resumed: int = 0
+    """The number of transactions that the driver has resumed after a leader change."""
+    not_resumed: int = 0
 
     @property
     def operations(self) -> int:
@@ -143,7 +148,7 @@ class Run:
     def run(self) -> Outcome:
         """Run the test, and return its outcome."""
         nodes = FaultyNodes(self.network, self._count, bug=self._bug, flags=self._flags)
-        with nodes, injected_in_clients(self._bug):
+        with nodes, injected_in_clients(self._bug), _counting_resumptions(self.outcome):
             for database in self._databases[1:]:
                 nodes.create_database(database)
             asyncio.run(self._run(nodes))
@@ -312,6 +317,22 @@ class Run:
 
     def _now(self) -> float:
         return time.monotonic() - self._started_at
+
+
+@contextmanager
+def _counting_resumptions(outcome: Outcome) -> Iterator[None]:
+    def count(record: logging.LogRecord) -> bool:
+        outcome.resumed += record.msg.startswith("replayed")
+        outcome.not_resumed += record.msg.startswith("could not replay")
+        return False
+
+    remote.log.setLevel(logging.INFO)
+    remote.log.addFilter(count)
+    try:
+        yield
+    finally:
+        remote.log.removeFilter(count)
+        remote.log.setLevel(logging.NOTSET)
 
 
 def _logs_of(nodes: FaultyNodes) -> dict[int, str]:

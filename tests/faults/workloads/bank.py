@@ -8,7 +8,14 @@ from typing import Any, Final
 
 from tests.faults.checkers import invariants
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Endpoints, Workload, random_mode, random_timeout, rows
+from tests.faults.workloads.workload import (
+    Endpoints,
+    Workload,
+    random_mode,
+    random_timeout,
+    rows,
+    transaction,
+)
 
 ACCOUNTS: Final = 8
 INITIAL_BALANCE: Final = 20
@@ -41,7 +48,7 @@ class Bank(Workload):
 
     async def work(self, client: int, endpoints: Endpoints) -> None:
         rng = self.rng(client)
-        connection = await endpoints.connect(client)
+        connection = await endpoints.connect(client, blocking=client == 0)
         while not self.stopped:
             connection.timeout = random_timeout(rng)
             if rng.random() < 0.4:
@@ -62,7 +69,7 @@ class Bank(Workload):
         operation = self.history.begin(
             client, "transfer", number, (source, target, amount), mode=mode
         )
-        async with self.recording(operation), connection.transaction(mode):
+        async with self.recording(operation), transaction(connection, mode, rng):
             # Another transfer that changes either of these accounts must conflict.
             ((source_balance,),) = await rows(connection, BALANCE, source)
             ((target_balance,),) = await rows(connection, BALANCE, target)

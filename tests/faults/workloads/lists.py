@@ -11,7 +11,14 @@ from typing import Any, Final
 
 from tests.faults.checkers import cycles
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Endpoints, Workload, random_mode, random_timeout, rows
+from tests.faults.workloads.workload import (
+    Endpoints,
+    Workload,
+    random_mode,
+    random_timeout,
+    rows,
+    transaction,
+)
 
 KEYS: Final = 3
 TRANSACTIONS_PER_KEY: Final = 60
@@ -46,7 +53,7 @@ class Lists(Workload):
 
     async def work(self, client: int, endpoints: Endpoints) -> None:
         rng = self.rng(client)
-        connection = await endpoints.connect(client)
+        connection = await endpoints.connect(client, blocking=client == 0)
         while not self.stopped:
             steps = self._steps(rng)
             mode = random_mode(rng) if len(steps) > 1 else ""
@@ -56,7 +63,7 @@ class Lists(Workload):
                 if len(steps) == 1:
                     set_result([await self._step(connection, steps[0])])
                 else:
-                    async with connection.transaction(mode):
+                    async with transaction(connection, mode, rng):
                         seen = [await self._step(connection, step) for step in steps]
                     set_result(seen)
             await self.think(rng)

@@ -16,6 +16,7 @@ from tests.driver.exactly_once.ledger import CommitStatus, commit_status_of
 from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, SHORT_TIMEOUT_RANGE_S
 from tests.faults.history import CoverageGap, History, Operation, Violation
 from tests.faults.lifecycle import Event
+from tests.faults.workloads.threaded import ThreadedConnection
 
 LONG_TIMEOUT_PROBABILITY: Final = 0.6
 """Probability that an operation has a long timeout.
@@ -24,6 +25,11 @@ The other operations have short timeouts, which produce writes with unknown outc
 """
 MAX_THINK_S: Final = 0.012
 CONCURRENT: Final = "CONCURRENT"
+ISOLATION_LEVELS: Final = {
+    "DEFERRED": "SERIALIZABLE",
+    "IMMEDIATE": "SERIALIZABLE IMMEDIATE",
+    CONCURRENT: CONCURRENT,
+}
 
 
 class Endpoints:
@@ -45,19 +51,23 @@ class Endpoints:
         """A connection URL that lists all current addresses."""
         return f"raftsql://{','.join(self.addresses)}/{self.database}"
 
-    async def connect(self, first: int, *, only: bool = False, **options: Any) -> Any:
+    async def connect(
+        self, first: int, *, only: bool = False, blocking: bool = False, **options: Any
+    ) -> Any:
         """Connect to the cluster, preferring the node at index `first`. Retry until a node
         responds.
 
-        If `only` is true, the connection URL lists only the preferred node.
+        If `only` is true, the connection URL lists only the preferred node. If `blocking` is true,
+        the connection uses the blocking driver.
         """
         index = first % len(self.addresses)
         rotated = (
             [self.addresses[index]] if only else self.addresses[index:] + self.addresses[:index]
         )
+        driver = ThreadedConnection if blocking else raftsql.AsyncConnection
         while True:  # `connect` tries each node once, and all of them may be down.
             with suppress(raftsql.Unavailable, raftsql.TimedOut):
-                return await raftsql.AsyncConnection.connect(
+                return await driver.connect(
                     f"raftsql://{','.join(rotated)}/{self.database}",
                     autocommit=True,
                     timeout=LONG_TIMEOUT_S,
@@ -215,6 +225,22 @@ def random_mode(rng: random.Random) -> str:
     Half of all transactions use CONCURRENT mode, in which transactions can overlap.
     """
     return rng.choice(["DEFERRED", "IMMEDIATE", CONCURRENT, CONCURRENT])
+
+
+@asynccontextmanager
+async def transaction(connection: Any, mode: str, rng: random.Random) -> AsyncIterator[None]:
+    """Run a block in a transaction, which begins explicitly or through an isolation level."""
+    if rng.random() < 0.5:
+        async with connection.transaction(mode):
+            yield
+        return
+    await connection.set_isolation_level(ISOLATION_LEVELS[mode])
+    try:
+        yield
+        await connection.commit()
+    finally:
+        await connection.rollback()
+        await connection.set_isolation_level(None)
 
 
 async def rows(connection: Any, sql: str, *parameters: Any, **options: Any) -> list[Any]:
