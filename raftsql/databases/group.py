@@ -41,7 +41,6 @@ from raftsql.replica.database import (
     Database,
     Preemption,
     RequestError,
-    TransferFailed,
     bootstrap_branch,
 )
 from raftsql.sql.access import Inherit
@@ -54,10 +53,6 @@ from raftsql_proto.databases_pb2_grpc import HostsStub
 log = logging.getLogger("raftsql.databases")
 
 READ_SECONDS: Final = 2.0
-TRANSFER_SECONDS: Final = 2.0
-
-TRANSFER_PAUSE_MS: Final = 10_000
-"""The pause after a failed transfer. Writes wait during every attempt."""
 
 RECHECK_MS: Final = 5_000
 """The interval at which a leader reads `main` although its host reports no difference. The host
@@ -171,7 +166,6 @@ class Reconciler:
         self._main = main
         self._lease_ms = lease_ms
         self._balancer = Balancer()
-        self._next_transfer_ms = 0
         self._read_at_ms = database.now_ms()
         self._committed = 0
         """The commit index at the previous step. A member that has reached it has caught up."""
@@ -193,30 +187,13 @@ class Reconciler:
         should_transfer = self._balancer.should_transfer(
             preferred, is_available=preferred in available and group.membership.is_voter(preferred)
         )
-        # A transfer would roll back a long write, such as a migration.
-        is_writing = status.pending_writes or status.write_lock_holder
-        is_in_long_write = is_writing and committed == self._committed
+        if should_transfer and preferred in caught_up:
+            group.offer_leadership(preferred, give_up=lambda: self._database.files.is_restoring)
         try:
-            if should_transfer and preferred in caught_up and not is_in_long_write:
-                await self._transfer(preferred)
-            if group.leads and self._should_read(state.plan, caught_up):
+            if self._should_read(state.plan, caught_up):
                 await self._follow_main(caught_up)
         except (RequestError, ProposalDropped) as error:
             log.debug("cannot follow main yet: %s", error)
-
-    async def _transfer(self, target: NodeId) -> None:
-        now_ms, files = self._database.now_ms, self._database.files
-        if files.is_restoring:
-            return
-        # A member that has stored the log can't serve until it has also applied the log.
-        if target in self._group.impaired_peers() or now_ms() < self._next_transfer_ms:
-            return
-        try:
-            await self._group.transfer_leadership(
-                target, seconds=TRANSFER_SECONDS, give_up=lambda: files.is_restoring
-            )
-        except TransferFailed:
-            self._next_transfer_ms = now_ms() + TRANSFER_PAUSE_MS
 
     def _should_read(self, hint: Plan, caught_up: set[NodeId]) -> bool:
         return (

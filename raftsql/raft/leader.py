@@ -92,7 +92,7 @@ class Leader:
 
     __slots__ = (
         "node", "progress", "sequences", "reads", "first_index", "heartbeat_at", "check_at",
-        "notice_at", "quorum_seen_at", "transfer", "lease_ms", "lease_revoked", "priority_at",
+        "notice_at", "quorum_seen_at", "transfer", "lease_ms", "lease_revoked",
         "hand_over_at", "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "spare_at",
         "_opened", "_cached_append",
     )  # fmt: skip
@@ -132,8 +132,6 @@ class Leader:
         """Whether the lease is permanently invalid because TimeoutNow was sent in this term."""
         self.hand_over_at = node.now
         """The earliest time at which this leader hands over because it can't serve."""
-        self.priority_at = node.now + 2 * node.config.election_timeout_ms
-        """The earliest time for a transfer to a voter with a higher priority."""
         self.uncommitted: deque[tuple[int, int]] = deque()
         """The last index and the size in bytes of each uncommitted proposal."""
         self.uncommitted_bytes = 0
@@ -362,7 +360,6 @@ class Leader:
         if transfer is not None and node.now >= transfer.deadline:
             self.transfer, node.handed_over_term = None, 0
             self.hand_over_at = node.now + node.config.election_timeout_ms
-            self.priority_at = node.now + 4 * node.config.election_timeout_ms
         if self.spare_at is not None and node.now >= self.spare_at:
             self.spare_at, node.has_ready = None, True
             for progress in self.progress.values():
@@ -436,9 +433,8 @@ class Leader:
         # A stopping node still serves, and its caller hands over after the open transactions.
         can_serve = self.node.impairment in (Impairment.NONE, Impairment.STOPPING)
         # If the quorum lacks room, a successor would have to reject writes too.
-        if can_serve and (self.node.room is not Room.NONE or self.quorum_lacks_room):
-            self._prefer_priority()
-        elif now >= self.hand_over_at:
+        is_full = self.node.room is Room.NONE and not self.quorum_lacks_room
+        if (is_full or not can_serve) and now >= self.hand_over_at:
             self._hand_over()
 
     def successors(self, applied: int) -> list[NodeId]:
@@ -475,23 +471,6 @@ class Leader:
                 with suppress(ProposalDropped):
                     self.change(PromoteMember(learner))
                 return
-
-    def _prefer_priority(self) -> None:
-        """Transfer leadership if a voter that can serve has a higher priority than this node."""
-        node, members = self.node, self.node.membership.members
-        if node.id not in members or node.now < self.priority_at or not self.committed_in_term:
-            return
-        for peer in self._successors_with_room():
-            is_preferred = members[peer].priority > members[node.id].priority
-            if is_preferred and self._keeps_up(self.progress[peer]):
-                self.transfer_leadership(peer)
-                return
-
-    def _keeps_up(self, progress: Progress) -> bool:
-        """Return whether a peer has stored the whole log or, if it is a spare, its last batch."""
-        if progress.is_spare and isinstance(progress.state, StateReplicate):
-            return not progress.state.inflight
-        return progress.match == self.node.log.last.index
 
     # Leadership transfer.
 

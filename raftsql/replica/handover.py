@@ -7,6 +7,8 @@ The leader keeps serving until a successor can serve, and lets short transaction
 An attempt that fails returns to FINDING, until the time is up. The write lock is closed to new
 transactions in DRAINING and TRANSFERRING, and in no other phase. Every phase has a deadline.
 
+Transactions that outlast GRACE or DRAINING are rolled back. An *optional* handover ends instead.
+
 A `Handover` performs no I/O. The `Replica` advances it after each input, and at its deadline.
 """
 
@@ -30,6 +32,9 @@ GRACE_MS = 3_000
 
 MAX_DRAIN_MS = 1_000
 """Maximum time for which a handover then holds back new transactions, to let those finish too."""
+
+LONG_WRITE_MS: Final = 500
+"""Time after which a holder of the write lock postpones a handover that can wait."""
 
 
 class Phase(Enum):
@@ -66,6 +71,7 @@ class Handover:
         limit_ms: int,
         give_up: Callable[[], bool],
         done: Callable[[str], None],
+        is_optional: bool = False,
     ) -> None:
         """Prepare a handover. Raises ProposalDropped if this node doesn't lead, or `target` can't.
 
@@ -73,6 +79,7 @@ class Handover:
             limit_ms: The time after which no further attempt begins.
             give_up: Returns True once the caller no longer wants the handover.
             done: Receives the reason why no voter has taken over, or "" if one has.
+            is_optional: Whether to give up instead of rolling back a transaction.
         """
         if node.leader != node.id:
             raise ProposalDropped(DropReason.NOT_LEADER, node.leader)
@@ -84,6 +91,9 @@ class Handover:
         self._limit_ms = limit_ms
         self._give_up = give_up
         self._done = done
+        self._is_optional = is_optional
+        self.has_closed_lock = False
+        """Whether the handover has made new transactions wait."""
         self._election_ms = 3 * node.config.election_timeout_ms
         self.phase = Phase.QUEUED
         self.deadline_ms = limit_ms
@@ -120,6 +130,9 @@ class Handover:
                 return retry
             case Phase.FINDING | Phase.GRACE | Phase.DRAINING if is_over:
                 return Phase.ELECTING
+            case Phase.GRACE | Phase.DRAINING if self._is_optional and is_late:
+                self._obstacle = "transactions are still open"
+                return Phase.ELECTING
             case Phase.FINDING:
                 if self._choose_successor():
                     return Phase.GRACE
@@ -133,7 +146,9 @@ class Handover:
                 return Phase.TRANSFERRING if is_late or is_drained else None
             case Phase.TRANSFERRING:
                 has_ended = node.leader != NO_NODE and node.transferring_to == NO_NODE
-                return retry if is_late or has_ended or gives_up else None
+                # Reopening the lock early would admit transactions that the transfer then loses.
+                stops_early = gives_up and not self._is_optional
+                return retry if is_late or has_ended or stops_early else None
             case Phase.ELECTING:
                 return Phase.DONE if is_late or node.leader != NO_NODE or gives_up else None
             case Phase.DONE:
@@ -160,6 +175,7 @@ class Handover:
                     self._wait_for("open transactions")
             case Phase.DRAINING:
                 self._scheduler.close()
+                self.has_closed_lock = True
                 duration_ms = MAX_DRAIN_MS
             case Phase.TRANSFERRING:
                 self._transfer()
@@ -204,6 +220,7 @@ class Handover:
         return True
 
     def _wait_for(self, what: str) -> None:
-        if what != self.awaited:
+        """Log what the handover waits for. An optional one is repeated often, and stays silent."""
+        if what != self.awaited and not self._is_optional:
             self.awaited = what
             log.info("the leadership transfer is waiting for %s", what)

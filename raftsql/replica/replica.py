@@ -24,6 +24,7 @@ from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, Save
 from raftsql.replica.condition import Condition, Limitation, describe_impairment
 from raftsql.replica.handover import Handover, Phase
 from raftsql.replica.health import Health
+from raftsql.replica.preferred_leader import PreferredLeader
 from raftsql.replica.requests import (
     PendingReads,
     PendingWrites,
@@ -128,6 +129,7 @@ class Replica:
         """The time by which `advance` must be called again, for a deferred apply or a handover."""
         self.handovers: list[Handover] = []
         """The planned handovers that have not ended, oldest first."""
+        self.preferred = PreferredLeader(node, self.scheduler, lock, self.handovers)
         self.changes: list[tuple[int, int, Callable[[RequestError | None], None]]] = []
         """The index, term and callback of each pending membership change."""
         self.known_leader = NO_NODE
@@ -307,7 +309,7 @@ class Replica:
 
     def _advance_handovers(self) -> bool:
         """Return whether a handover has begun a new phase. Only one makes attempts at a time."""
-        self.handovers = [each for each in self.handovers if each.phase is not Phase.DONE]
+        self.handovers[:] = [each for each in self.handovers if each.phase is not Phase.DONE]
         for handover in self.handovers:
             if handover.advance(self.node.now):
                 return True
@@ -396,6 +398,7 @@ class Replica:
             self._fail_changes()
         if is_new_term or was_leader != self.leads:
             self._reservation.reset(leads=self.leads)
+            self.preferred = PreferredLeader(self.node, self.scheduler, self.lock, self.handovers)
         if self.node.removed:  # The entries that these reads wait for will never arrive.
             self.reads.stop(REMOVED)
         self.io.role_changed(change)
@@ -426,6 +429,8 @@ class Replica:
         elif self.reads.waiting and (rejection := self._read_rejection()):
             self.reads.reject_forwardable(*rejection)
         self.scheduler.expire(now)
+        if self.leads and not self.stopped:
+            self.preferred.check_priorities()
         self._recheck_lock()
 
     def suspend(self, reason: str, health: Health = Health.STUCK) -> None:

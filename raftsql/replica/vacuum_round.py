@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import NO_NODE, Impairment, NodeId
+from raftsql.replica.handover import LONG_WRITE_MS
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import RequestError, not_leader
 from raftsql.replica.vacuum import MAX_WAIT_MS, RUNNING, VacuumState, VacuumStatus, skipped
@@ -37,8 +38,6 @@ MAX_PAUSE_MS: Final = 250
 ABANDONED_MS: Final = 3_000
 """Time without a poll after which a VACUUM counts as canceled."""
 
-LONG_WRITE_MS: Final = 500
-"""Time after which a holder of the write lock postpones the handover, which would roll it back."""
 
 SUCCESSOR_WAIT_MS: Final = 10_000
 """Time after which the leader is skipped if no voter can take over."""

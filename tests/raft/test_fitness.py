@@ -80,15 +80,16 @@ def test_busy_leader_finds_hang_with_a_probe(hung: list[NodeId], hands_over: boo
 
 
 @pytest.mark.slow
-def test_preferred_node_leads_again_only_after_its_disk_has_recovered() -> None:
+def test_preferred_node_may_lead_again_only_after_its_disk_has_recovered() -> None:
     cluster = bootstrapped(voters(1, 2, 3, n1=5))
     cluster.elect(1)
     term = cluster[1].term
     run(cluster, 5_000, {1: 200})
     run(cluster, 3 * CONFIG.disk_recovery_ms, {1: 200}, writes=False)
     assert cluster[1].term == term + 1
+    assert 1 not in cluster[cluster.leader].successors(applied=0)
     run(cluster, CONFIG.disk_recovery_ms + 1_000, {}, writes=False)
-    assert (cluster.leader, cluster[1].term) == (1, term + 2)
+    assert cluster[cluster.leader].successors(applied=0)[0] == 1
 
 
 def test_follower_with_hung_disk_cannot_serve_or_take_over() -> None:

@@ -1,4 +1,4 @@
-"""Tests of the leader role that complement the scripts: leases, limits, batching and priorities."""
+"""Tests of the leader role that complement the scripts: leases, limits and batching."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from raftsql.raft.fitness import Room
 from raftsql.raft.leader import Leader
-from raftsql.raft.membership import AddMember, DemoteMember, RemoveMember, UpdateMember
+from raftsql.raft.membership import AddMember, DemoteMember, RemoveMember
 from raftsql.raft.messages import (
     ORIGIN,
     Append,
@@ -23,7 +23,7 @@ from raftsql.raft.messages import (
 )
 from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, Proposed, RoleName
-from tests.raft.harness import CLUSTER, Cluster, voters
+from tests.raft.harness import CLUSTER, Cluster
 from tests.raft.helpers import behind_if, leading, responses
 from tests.raft.network import Pattern
 
@@ -212,30 +212,6 @@ def test_ignores_rejection_during_snapshot_transfer() -> None:
     assert cluster.replicas[1].snapshots_needed == [3]
 
 
-def with_priority(priority: int) -> Cluster:
-    """Return a cluster led by node 1.
-
-    Node 3 has the given priority and is partitioned from the other nodes.
-    """
-    cluster = Cluster()
-    cluster.initial_membership = voters(1, 2, 3, n3=priority)
-    for node in (1, 2, 3):
-        cluster.start(node)
-    cluster.network.partition(1, 3)
-    cluster.network.partition(3, 1)
-    cluster.elect(1)
-    return cluster
-
-
-def test_priority_transfer_waits_for_target_to_catch_up() -> None:
-    cluster = with_priority(5)
-    cluster.advance(5000, stabilize=True)
-    assert cluster.leader == 1
-    cluster.network.heal()
-    cluster.advance(5000, stabilize=True)
-    assert cluster.leader == 3
-
-
 def test_detects_when_quorum_lacks_disk_space() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
@@ -254,17 +230,15 @@ def test_detects_when_quorum_lacks_disk_space() -> None:
     assert not cluster[3].quorum_lacks_room
 
 
-def test_preferred_leader_without_room_hands_over_until_it_has_enough() -> None:
-    cluster = with_priority(5)
-    cluster.network.heal()
+def test_leader_hands_over_only_without_any_room() -> None:
+    cluster = leading(1, 2, 3)
     first_term = cluster[1].term
-    steps = [Room.ENOUGH, Room.LITTLE, Room.NONE, Room.LITTLE, Room.ENOUGH]
-    for room, transfers in zip(steps, [1, 1, 2, 2, 3], strict=True):
-        cluster[3].report_condition(Impairment.NONE, room=room)
-        assert not cluster[3].quorum_lacks_room
+    for room, transfers in (Room.LITTLE, 0), (Room.NONE, 1), (Room.LITTLE, 1):
+        cluster[1].report_condition(Impairment.NONE, room=room)
+        assert not cluster[1].quorum_lacks_room
         cluster.advance(10_000, stabilize=True)
-        assert (cluster.leader == 3) == (transfers != 2)
-        assert cluster[3].term == first_term + transfers
+        assert (cluster.leader == 1) == (transfers == 0)
+        assert cluster[1].term == first_term + transfers
 
 
 @pytest.mark.parametrize(
@@ -288,34 +262,6 @@ def test_leader_without_room_or_successor_stays_and_rejects_writes(
     cluster.advance(10_000, stabilize=True)
     assert (cluster.leader, cluster[1].term) == (1, term)
     assert cluster[1].quorum_lacks_room
-
-
-@pytest.mark.parametrize("priority", [0, -1])
-def test_no_priority_transfer_to_equal_or_lower_priority(priority: int) -> None:
-    cluster = with_priority(priority)
-    cluster.network.heal()
-    cluster.advance(5000, stabilize=True)
-    assert cluster.leader == 1
-
-
-def test_failed_priority_transfer_backs_off() -> None:
-    cluster = with_priority(5)
-    cluster.network.heal()
-    cluster.network.hold(Pattern(kinds=frozenset({"TimeoutNow"})))
-    cluster.advance(1600, stabilize=True)
-    assert len(cluster.network.held) == 1
-    cluster.advance(3000, stabilize=True)
-    assert len(cluster.network.held) == 1
-    cluster.advance(1600, stabilize=True)
-    assert len(cluster.network.held) == 2
-
-
-def test_raising_priority_transfers_leadership() -> None:
-    cluster = leading(1, 2, 3)
-    cluster.advance(2000, stabilize=True)
-    cluster.do(1, lambda raft: raft.change(UpdateMember(2, "n2:1", priority=3)))
-    cluster.advance(1000, stabilize=True)
-    assert cluster.leader == 2
 
 
 def test_waits_for_responses_after_process_pause() -> None:
@@ -444,24 +390,6 @@ def test_transfer_continues_when_target_catches_up(
     behind.clear()
     cluster.advance(2 * cluster[1].config.heartbeat_interval_ms, stabilize=True)
     assert cluster.leader == 2
-
-
-def test_no_priority_transfer_to_node_that_is_shutting_down() -> None:
-    """A node that is shutting down keeps serving its clients for a few seconds after it has
-    transferred leadership. The node must not regain leadership during that time.
-    """
-    cluster = Cluster()
-    cluster.initial_membership = voters(1, 2, 3, n1=1)
-    for node in (1, 2, 3):
-        cluster.start(node)
-    cluster.elect(1)
-    cluster[1].report_condition(Impairment.STOPPING)
-    cluster.do(1, lambda node: node.transfer_leadership(2))
-    cluster.advance(5000, stabilize=True)
-    assert (cluster.leader, cluster[2].term) == (2, 3)
-    cluster[1].report_condition(Impairment.NONE)
-    cluster.advance(5000, stabilize=True)
-    assert cluster.leader == 1
 
 
 def test_continuous_reads_do_not_block_promotion() -> None:

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 
 from raftsql.raft.follower import Follower
-from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Append, NodeId, VoteRequest
 from tests.raft.harness import Cluster
 from tests.raft.helpers import leading, responses
@@ -93,18 +92,6 @@ def test_transfer_to_spare_does_not_wait_for_next_batch() -> None:
     write(cluster, 5)
     cluster.do(1, lambda raft: raft.transfer_leadership(3))
     cluster.stabilize()
-    assert cluster.leader == 3
-
-
-def test_spare_with_higher_priority_becomes_leader_under_constant_writes() -> None:
-    cluster = leading(1, 2, 3)
-    cluster.advance(1510, stabilize=True)  # A new leader ignores priorities at first.
-    cluster.do(1, lambda raft: raft.change(UpdateMember(3, "n3:1", priority=1)))
-    for _ in range(150):
-        if cluster.leader != 1:
-            break
-        cluster.propose(1, "x")
-        cluster.advance(1, stabilize=True)
     assert cluster.leader == 3
 
 

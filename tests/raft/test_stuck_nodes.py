@@ -6,8 +6,8 @@ import pytest
 
 from raftsql.raft.messages import Impairment
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleName
-from tests.raft.harness import Cluster, voters
-from tests.raft.helpers import bootstrapped, leading
+from tests.raft.harness import Cluster
+from tests.raft.helpers import leading
 
 LONG_MS = 8_000
 
@@ -94,19 +94,3 @@ def test_leader_in_a_long_replay_stays_if_no_voter_has_finished() -> None:
     term = cluster[2].term
     cluster.advance(LONG_MS, stabilize=True)
     assert (cluster.leader, cluster[2].term) == (2, term)
-
-
-def test_voter_with_priority_leads_only_after_its_long_replay() -> None:
-    cluster = bootstrapped(voters(1, 2, 3, n2=5))
-    cluster.elect(1)
-    cluster.replicas[2].apply_paused = True
-    cluster.propose(1, "slow")
-    cluster.advance(LONG_MS, stabilize=True)
-    term = cluster[1].term
-    cluster.advance(LONG_MS, stabilize=True)
-    assert cluster.leader in (1, 3)
-    assert cluster[1].term == term
-    cluster.crash(2)
-    cluster.restart(2)
-    cluster.advance(LONG_MS, stabilize=True)
-    assert cluster.leader == 2

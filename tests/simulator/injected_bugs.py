@@ -389,8 +389,8 @@ def hung_leader_stays() -> list[Patch]:
 def lost_snapshot_stalls() -> list[Patch]:
     def check_peers(self: Leader) -> None:
         self._promote_learners()
-        if self.transfer is None:
-            self._hand_over() if self.node.impairment else self._prefer_priority()
+        if self.transfer is None and self.node.impairment:
+            self._hand_over()
 
     return [
         (Leader, "_check_peers", check_peers),

@@ -85,7 +85,7 @@ class Recovery:
         self._write()
         self._wait(self._converged, "equal logs after a new write")
         self._read_everywhere()
-        # A transfer to a node with a higher priority may have added an entry in the meantime.
+        # A leadership transfer may have added an entry in the meantime.
         self._wait(self._converged, "equal logs at the end")
         self._check_end()
         self._survive_hung_disk()

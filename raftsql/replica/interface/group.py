@@ -100,6 +100,11 @@ class RaftGroup:
         if failure:
             raise TransferFailed(failure)
 
+    def offer_leadership(self, target: NodeId, *, give_up: Callable[[], bool]) -> None:
+        """Hand over to `target` once that rolls back no transaction. Call this regularly."""
+        self._replica.preferred.offer(target, give_up)
+        self._wake()
+
     def announce_shutdown(self) -> None:
         """Report this node as not ready, and keep its priority from winning it the leadership."""
         self._replica.condition.set(Limitation.STOPPING, True)
@@ -125,11 +130,6 @@ class RaftGroup:
         limit_ms = election_timeouts * self._node.config.election_timeout_ms
         peers = self._node.status().peers
         return {node for node, peer in peers.items() if peer.last_contact_ms >= limit_ms}
-
-    def impaired_peers(self) -> set[NodeId]:
-        """On the leader, return the peers that can't serve or lack room, and would hand back."""
-        peers = self._node.status().peers
-        return {node for node, peer in peers.items() if peer.impairment or peer.lacks_room}
 
     async def change_membership(self, change: Change) -> None:
         """Commit and apply a membership change on the leader. Raises RequestError."""
