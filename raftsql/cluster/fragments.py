@@ -1,4 +1,4 @@
-"""Sends a large append in fragments, so that it never silences a slow link.
+"""Sends a large append in fragments, so that it doesn't cause an election on a slow link.
 
 A megabyte takes longer than an election timeout at 10 Mbit/s, and heartbeats wait behind it. Each
 fragment therefore carries the append's *header*: the same append without its entries. That is a

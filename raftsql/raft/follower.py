@@ -262,6 +262,10 @@ class Follower(NonLeader):
         if append.prev == log.last:
             if append.entries:
                 node.append(append.entries)
+            elif log.stored < log.last.index:
+                # On a slow link, this stands in for heartbeats, which don't wait for a save.
+                stored = AppendAccepted(node.term, log.stored, append.read_sequence)
+                node.send_with_state(source, stored)
         elif log.contains(append.prev):
             self._merge(append)
         else:

@@ -649,7 +649,10 @@ class Leader:
             if isinstance(progress.state, StateProbe) and progress.match == log.last.index:
                 progress.replicate()
                 return
-            self._send_append(peer, progress)
+            # Each late response repeats a probe at the base, so entries would flood a slow link.
+            may_need_snapshot = progress.match < log.base.index == progress.next_index - 1
+            is_probe = isinstance(progress.state, StateProbe)
+            self._send_append(peer, progress, empty=is_probe and may_need_snapshot)
             if progress.next_index > log.last.index:
                 return
 

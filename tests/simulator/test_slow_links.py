@@ -116,6 +116,32 @@ def test_member_on_too_slow_link_delays_nothing_and_costs_bounded_memory(is_lear
     assert not sim.raft.log.exceeds(max_bytes=config.max_tail_bytes + 2 * MIB, max_entries=100)
 
 
+def test_compaction_does_not_flood_a_slow_link() -> None:
+    sim = Sites()
+    distant = sim.others[0]
+    sim.connect(distant, 80, megabits=10)
+    for _ in range(50):
+        sim.commit(1, within_ms=400)
+    sim.commit(10, within_ms=300)
+    sim.first.checkpoint = sim.first.machine.copy()
+    sim.first.input(sim.raft.compact, sim.raft.log.applied - 3)
+    link = sim.network.slow[sim.first.id, distant]
+    for _ in range(14):
+        sim.run(1000)
+        queued_bytes = (link.free_at - sim.timeline.now) * link.bytes_per_second / (1000 * MS)
+        assert queued_bytes < sim.first.config.max_inflight_bytes + 2 * MIB
+
+
+def test_leader_stays_while_disk_of_its_only_follower_stalls() -> None:
+    sim = Sites(30, 10)
+    stalled, other = (sim.processes[node] for node in sim.others)
+    other.crash()
+    sim.first.input(sim.raft.propose, [CHUNK] * 8)
+    stalled.set_disk_speed(10**15)
+    sim.run(4000)
+    assert sim.first.leads
+
+
 def test_measures_round_trips_and_hands_over_between_distant_sites() -> None:
     sim = Sites(150, 10)
     round_trips = [peer.round_trip_ms for peer in sim.raft.status().peers.values()]
