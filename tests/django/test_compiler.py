@@ -344,7 +344,7 @@ def test_grouping_keeps_rows_and_their_order(blog: Backends, order: list[str]) -
         LabelProxy.objects.annotate(n=Count("post")),
         Vote.objects.select_related("post").annotate(n=Count("*")),
     ]:
-        assert blog.rows(query.order_by(*order))
+        assert blog.rows(query.order_by(*order)[:100])
 
 
 # Dates
@@ -449,6 +449,12 @@ def test_regular_dates_need_no_python(backends: Backends, zone: str) -> None:
         for query in events.datetimes("at", "year"), events.dates("day", "day"):
             assert backends.data.execute(*query_sql(backends.raftsql, query)).fetchall()
         assert "(at>? AND at<?)" in backends.plan(events.filter(at__date=date(2024, 3, 15)))
+
+
+def test_newest_rows_in_a_date_range_need_no_sorting(backends: Backends) -> None:
+    backends.create(Event)
+    events = Event.objects.filter(at__date__range=(date(2024, 1, 1), date(2024, 12, 31)))
+    assert "TEMP B-TREE" not in backends.plan(events.order_by("-pk")[:20])
 
 
 def test_indexes_on_date_functions_serve_same_queries(backends: Backends) -> None:

@@ -18,6 +18,8 @@ from django.db.models.expressions import Col
 from django.db.models.functions import TruncDate
 from django.db.models.sql.where import AND, WhereNode
 
+from raftsql_driver.django.compiler.grouping import is_page_by_key
+
 _DATE: Final = "[12][0-9][0-9][0-9]-[01][0-9]-[0-2][0-9]"
 _TIME: Final = "[0-2][0-9]:[0-5][0-9]:[0-5][0-9]"
 _FRACTION: Final = "." + "[0-9]" * 6
@@ -111,6 +113,8 @@ def with_date_range(
     is_date_of_column = type(lookup.lhs) is TruncDate and isinstance(lookup.lhs.lhs, Col)
     if not (is_date_of_column and _requires(compiler.query.where, lookup)):
         return sql, params
+    if lookup.lookup_name != "exact" and is_page_by_key(compiler.query):
+        return sql, params  # SQLite would sort the whole range, instead of stopping at the LIMIT.
     column, _ = compiler.compile(lookup.lhs.lhs)
     first, last = _bounds(lookup)
     if last is not None and last.year < date.max.year:
