@@ -239,7 +239,8 @@ WARNING_DAYS: Final = 30
 """The number of days before its expiry from which a certificate is reported as a problem."""
 
 WARNING_FRACTION: Final = 0.25
-"""The most of its lifetime for which it is reported. Tools usually renew it with a third left."""
+"""The maximum fraction of a certificate's lifetime during which its expiry is reported. Tools
+usually renew a certificate with a third left."""
 
 _GUIDE: Final = "docs/operations/certificates.md"
 

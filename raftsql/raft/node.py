@@ -138,7 +138,6 @@ class Node:
         must then lead for long enough to replicate that log. A repair can also need a leader.
         """
         self.room = Room.ENOUGH
-        """Whether this node has little room left for entries."""
         self.has_apply_backlog = False
         """Whether the unapplied entries in memory exceed the configured limits."""
         self.disk = DiskMonitor(config, now)

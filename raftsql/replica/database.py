@@ -220,7 +220,7 @@ class Database:
         loop.read_executor.pool.max_running = limits.max_read_workers
         loop.read_executor.pool.memory = MemoryBudget(limits.max_read_memory_bytes)
         loop.disk_space.min_free_bytes = limits.min_free_bytes
-        loop.disk_space.shares = limits.disk_shares
+        loop.disk_space.shares = loop.installer.jobs.disk_shares = limits.disk_shares
 
     def start(self) -> None:
         """Start taking part in the Raft group, and serving requests."""

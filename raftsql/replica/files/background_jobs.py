@@ -32,8 +32,9 @@ from raftsql.util.threads import JobThread
 CLOSE_SECONDS: Final = 10.0
 """Maximum time to wait for cancelled jobs to stop. A step normally takes milliseconds."""
 
-PROBLEM_SECONDS: Final = 2 * 3600.0
-"""The time for which a repeated lack of space remains a problem if no further attempt follows."""
+PROBLEM_SECONDS: Final = 25 * 3600.0
+"""The time for which a repeated lack of space remains a problem if no further attempt follows.
+It covers the interval of a daily backup."""
 
 MIN_FRACTION: Final = 0.01
 """The least progress from which a scan extrapolates the space that it needs."""
@@ -69,7 +70,7 @@ class Scan:
         """The WAL's size when the scan was told to give up, if it was."""
 
     def step(self, fraction: float, *, pause_seconds: float = 0.0) -> None:
-        """End a step, after which about `fraction` of the work is done. Pause if the WAL allows it.
+        """End a step, with about `fraction` of the work done. Pause unless the WAL is large.
 
         Raises:
             JobCancelled: The database is being replaced.
@@ -78,8 +79,8 @@ class Scan:
         self._jobs.check()
         if (wal_bytes := self.evicted_at_bytes) is not None:
             raise NoSpace(
-                f"writes have grown the WAL to {wal_bytes >> 20} MiB meanwhile, and the node's disk"
-                " has no room for more. At this rate, the database needs about"
+                f"writes have grown the WAL to {wal_bytes >> 20} MiB meanwhile, and the database"
+                " has no room for more. At this rate, the node's disk needs about"
                 f" {self._needed_bytes(wal_bytes, fraction) >> 20} MiB free beyond the reserve."
                 " Add disk space, or try again when there are fewer writes"
             )
@@ -89,8 +90,8 @@ class Scan:
     def _needed_bytes(self, wal_bytes: int, fraction: float) -> int:
         growth = max(wal_bytes - self._first_wal_bytes, 0)
         to_come = growth * max(1 - fraction, 0) / max(fraction, MIN_FRACTION)
-        # A WAL at its hard bound leaves twice its size free.
-        return self._output_bytes + 3 * round(wal_bytes + to_come)
+        # A WAL at its hard bound leaves twice its size free in each share of the disk.
+        return self._output_bytes + (1 + 2 * self._jobs.disk_shares) * round(wal_bytes + to_come)
 
 
 class BackgroundJobs:
@@ -103,6 +104,7 @@ class BackgroundJobs:
         self._scans: set[Scan] = set()
         self._shortages: dict[Purpose, _Shortage] = {}
         self.wal_bytes = 0
+        self.disk_shares = 1
         self.must_hurry = threading.Event()
 
     @property
