@@ -26,8 +26,8 @@ def check_retry_middleware(**_: Any) -> list[Any]:
     return [
         checks.Warning(
             f"DATABASES[{alias!r}] makes each request a serializable transaction, but nothing"
-            " retries it. A request fails if another one changes what it has read, or if the"
-            " leader fails.",
+            " retries it. A request fails if another one changes what it has read, or if it"
+            " can't be replayed after a failover.",
             hint='Add "raftsql.django.RetryMiddleware" as the first entry of MIDDLEWARE.',
             id="raftsql.W001",
         )

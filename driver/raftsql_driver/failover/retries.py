@@ -153,6 +153,7 @@ class Retries:
     `OutcomeUnknown`."""
     in_doubt: bool = False
     """Whether an earlier attempt may have been applied, or may still be."""
+    max_pause: float = MAX_PAUSE_S
     attempts: int = 0
     first_loss: Lost | None = None
     previous_failure: str = ""
@@ -164,7 +165,7 @@ class Retries:
         retried."""
         if type(outcome) is ErrorResponse and outcome.error_code == ErrorCode.IN_PROGRESS:
             return self._keep_waiting(outcome.message)
-        pause = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(self.attempts, 10))
+        pause = min(self.max_pause, PAUSE_S * 2 ** min(self.attempts, 10))
         self.attempts += 1
         now = self.state.clock()
         must_move = request.is_spread and _is_failure_of_node(outcome)

@@ -57,6 +57,7 @@ from raftsql_driver.errors import (
     from_error_response,
 )
 from raftsql_driver.failover.retries import (
+    MAX_PAUSE_S,
     ClusterState,
     LostLeaders,
     Retries,
@@ -104,6 +105,10 @@ MAX_SENT_AHEAD: Final = 32
 
 MAX_RESUMPTIONS: Final = 3
 """Maximum number of attempts to resume a transaction in one call."""
+
+MAX_CLAIM_PAUSE_S: Final = 0.02
+"""Maximum pause between the retries of the write lock's holder, which must reach a new leader while
+the lock is reserved."""
 
 REPLAY_DISABLED: Final = "replay_transactions is off"
 INTERRUPTED: Final = "the application has called interrupt()"
@@ -192,6 +197,10 @@ class RemoteTransaction:
     def holds_lock(self) -> bool:
         """Whether the transaction definitely holds the write lock until commit or rollback."""
         return not self.reads_only and self.begin is not Begin.CONCURRENT
+
+    @property
+    def _max_pause(self) -> float:
+        return MAX_PAUSE_S if self.transcript.claim is None else MAX_CLAIM_PAUSE_S
 
     def _check_usable(self) -> None:
         if self.lost is not None:
@@ -442,7 +451,7 @@ class RemoteTransaction:
         The statement can be retried on any leader, because the application has seen no result yet.
         """
         state = self.state
-        retries = Retries(state, deadline, idempotent=True)
+        retries = Retries(state, deadline, idempotent=True, max_pause=self._max_pause)
         # Only SQL on the writer connection can crash a leader. Other reads run in worker processes.
         is_harmless = reads and (self.begin is not Begin.IMMEDIATE or run.body == _BEGIN_IMMEDIATE)
         run.begin = self.begin
@@ -513,7 +522,7 @@ class RemoteTransaction:
     def _commit(self, deadline: float, pipeline: _Pipeline | None) -> Steps[int]:
         while True:
             session = self.state.session
-            retries = Retries(self.state, deadline)
+            retries = Retries(self.state, deadline, max_pause=self._max_pause)
             sequence = session.next_sequence() if session.number else 0
             try:
                 result = yield from self._send_commit(retries, session, sequence, pipeline)
@@ -639,7 +648,7 @@ class RemoteTransaction:
                 return
         if reason != REPLAY_DISABLED:
             log.info("could not replay a transaction: %s", reason)
-            loss.args = (f"{loss}. The driver could not replay it: {reason}",)
+            loss.args = (f"cannot replay a lost transaction ({reason}): {loss}",)
         self.lost = loss
         if resumptions.count and reason == INTERRUPTED:  # A helper would retry `loss`.
             raise QueryCancelled("the transaction was canceled during its replay") from loss

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from raftsql.replica.write_queue.claims import RESERVATION_MS
 from raftsql_common import frames as f
 from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
@@ -461,6 +462,14 @@ def commit(
 ) -> int:
     steps = current.commit(script.clock.now + deadline_s)
     return script.play(steps, *responses)
+
+
+def test_holder_of_write_lock_does_not_sleep_through_the_reservation() -> None:
+    script = Script().with_session()
+    current = begin_transaction(script)
+    current.transcript.claim = f.Claim(2, 5)
+    commit(script, current, LOST, *[UNSENT] * 10, done())
+    assert max(script.paused) * 1000 < RESERVATION_MS / 2
 
 
 def begin_transaction(script: Script) -> RemoteTransaction:
