@@ -178,7 +178,7 @@ def test_backs_up_to_and_restores_from_object_store(
         result = nodes.run("backup", url, "--gzip")
         assert result.code == 0, result.err
         assert list(store) == ["/bucket/daily/b.db.gz"]
-        second = nodes.run("backup", url)
+        second = nodes.run("backup", url, "--gzip")
         assert second.code == 1
         assert "exists" in second.err
         connection.execute("DELETE FROM t")

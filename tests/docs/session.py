@@ -309,13 +309,13 @@ def console_commands(text: str) -> Iterator[tuple[str, str]]:
 
 
 def mask_varying(text: str) -> str:
-    """Replace numbers, checksums, build IDs and node roles with 0, and remove column widths.
+    """Replace numbers, sizes, checksums, build IDs and roles with 0, and remove column widths.
 
     A member counts as not responding after one second of silence, which a busy machine can cause.
     The number of such members is removed too.
     """
     text = re.sub(r" \(\d+ not responding\)", "", text)
-    masked = re.sub(r"\b(?:[0-9a-f]{8,}|leader|follower|voter)\b|\d+|-{3,}", "0", text)
+    masked = re.sub(r"\b(?:[0-9a-f]{8,}|leader|follower|voter|[KMG]iB)\b|\d+|-{3,}", "0", text)
     return "\n".join(" ".join(line.split()) for line in masked.splitlines())
 
 

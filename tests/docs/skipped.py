@@ -10,6 +10,7 @@ RUNBOOKS = "docs/operations/runbooks"
 
 SKIPPED: Final[dict[tuple[str, str], str]] = {
     ("*", "pip install"): "the tests use the installed packages",
+    (f"{OPERATIONS}/regions.md", "raftsql:"): "an Ansible inventory, which needs several hosts",
     (f"{GUIDES}/console.md", "raftsql up --console"): "covered by tests/api/console",
     (f"{GUIDES}/django.md", "python manage.py"): "covered by tests/examples/test_library.py",
     (f"{GUIDES}/django.md", "import raftsql\n\nraftsql.redirect_sqlite3"): (

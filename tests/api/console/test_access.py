@@ -91,7 +91,7 @@ async def test_admin_routes_reject_other_roles(tmp_path: Path) -> None:
                     assert (response.status, response.kind) == (403, "forbidden"), entry.path
         assert node.host.peers.membership() == before
         root = await node.browser("root")
-        assert (await root.post("/api/actions/snapshot")).status == 200
+        assert (await root.post("/api/actions/compact")).status == 200
         assert (await root.get("/api/backup")).status == 200
 
 

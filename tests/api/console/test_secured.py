@@ -108,7 +108,7 @@ async def test_every_node_enforces_same_permissions(consoles: Consoles) -> None:
 async def test_admin_actions_are_audited_with_client_address(consoles: Consoles) -> None:
     root = consoles.browser(1)
     await root.login("root", PASSWORDS["root"])
-    assert (await root.post("/api/actions/snapshot")).status == 200
+    assert (await root.post("/api/actions/compact")).status == 200
     ann = consoles.browser(1)
     await ann.login("ann", PASSWORDS["ann"])
     lines = [json.loads(line) for line in consoles.audit(1).read_text().splitlines()]
