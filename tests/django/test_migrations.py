@@ -452,7 +452,7 @@ def test_check_that_would_reject_every_write_is_rejected(shop: Project) -> None:
 
 def test_migration_can_run_again_after_leader_is_killed(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        shop = create_shop(connect_databases(nodes.url))
+        shop = create_shop(connect_databases(f"{nodes.url}?replay_transactions=false"))
         before, leader = snapshot(shop), nodes.leader()
         first, last = INSTANT["add a default"], IN_PLACE["not null"]
         with pytest.raises(OperationalError, match="rolled back"):

@@ -23,7 +23,7 @@ ADD = text("UPDATE counter SET n = n + 1")
 def test_leader_failure_aborts_only_open_transaction() -> None:
     with Nodes(3, *STABLE_LEADER) as nodes:
         hosts = "&".join(f"host={address}" for address in nodes.addresses)
-        engine = create_engine(f"raftsql://?{hosts}")
+        engine = create_engine(f"raftsql://?{hosts}&replay_transactions=false")
         with engine.begin() as connection:
             connection.execute(text("CREATE TABLE counter(n INTEGER)"))
             connection.execute(text("INSERT INTO counter VALUES(0)"))

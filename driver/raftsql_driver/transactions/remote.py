@@ -514,6 +514,7 @@ class RemoteTransaction:
             except Error as earlier:
                 if not (_may_resume(earlier) and _may_resume(loss)):
                     raise
+                loss.__notes__ = earlier.__notes__
             if not _may_resume(loss):
                 raise loss
             resumptions = resumptions or _Resumptions()

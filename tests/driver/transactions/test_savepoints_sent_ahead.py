@@ -154,6 +154,7 @@ async def test_next_statement_raises_quota_error(
 async def test_next_statement_raises_error_of_failover(
     stingy: AdminCluster, call: Call, following: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    await call("execute", "SELECT random()")  # A replay gets another result.
     leader = stingy.leader()
     stingy.kill(leader)
     try:
@@ -166,3 +167,15 @@ async def test_next_statement_raises_error_of_failover(
         await call(*NEXT[following])
     assert "SAVEPOINT" in caught.value.__notes__[0]
     await assert_only_rolls_back(stingy, call)
+
+
+@pytest.mark.e2e
+@pytest.mark.slow
+async def test_savepoint_survives_a_replay(stingy: AdminCluster, call: Call) -> None:
+    assert stingy.run("transfer").code == 0
+    await call("execute", "SAVEPOINT s")
+    await call("execute", INSERT)
+    await call("execute", "ROLLBACK TO s")
+    await call("commit")
+    with closing(raftsql.connect(stingy.url)) as other:
+        assert other.execute("SELECT count(*) FROM t").fetchone() == (1,)
