@@ -39,12 +39,13 @@ class Bank(Workload):
         self._final_state: tuple[list[Any], dict[int, int]] | None = None
 
     async def prepare(self, connection: Any) -> None:
+        accounts = ", ".join(f"({number}, {INITIAL_BALANCE})" for number in range(ACCOUNTS))
+        # One script is one write, so that a stale read can't find the table without its rows.
         await connection.executescript(
             "CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);"
-            "CREATE TABLE transfer(id INTEGER PRIMARY KEY, number, source, target, amount)"
+            "CREATE TABLE transfer(id INTEGER PRIMARY KEY, number, source, target, amount);"
+            f"INSERT INTO account VALUES {accounts}"
         )
-        accounts = [(number, INITIAL_BALANCE) for number in range(ACCOUNTS)]
-        await connection.executemany("INSERT INTO account VALUES(?, ?)", accounts)
 
     async def work(self, client: int, endpoints: Endpoints) -> None:
         rng = self.rng(client)
