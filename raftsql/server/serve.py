@@ -28,6 +28,7 @@ from raftsql.auth.tls import CertificateFileError
 from raftsql.cluster.bootstrap import Bootstrap, JoinError
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.net.dialer import host_and_port
+from raftsql.net.event_loop import EventLoop
 from raftsql.server import logs, tracing
 from raftsql.server.logs import ExitContext, exit_code, exit_message
 from raftsql.server.node import NodeServer
@@ -86,7 +87,7 @@ def run(
         log.warning("%s", warning)
     platform.raise_file_limit()
     try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(_serve(settings, read, create))
     except (SettingsError, SecretFileError, CertificateFileError) as error:
         logs.writer().write_last(f"raftsql serve: {error}")
@@ -106,14 +107,6 @@ def restart() -> NoReturn:
     sys.stdout.flush()
     logs.writer().flush()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    return uvloop.new_event_loop
 
 
 async def _serve(
