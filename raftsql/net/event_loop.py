@@ -26,6 +26,8 @@ _GRPC_CALLBACK: Final = "PollerCompletionQueue._handle_events"
 
 
 class EventLoop(Loop):
+    """No other loop in the process may use gRPC: two loops could discard every byte."""
+
     def add_reader(self, fd: Any, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
         if isinstance(callback, partial) and callback.func.__qualname__ == _GRPC_CALLBACK:
             super().add_reader(fd, _wake_once, fd, callback)
