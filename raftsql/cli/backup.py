@@ -432,11 +432,13 @@ def _history(admin: AdminClient, options: argparse.Namespace) -> int:
         print(json.dumps([w._asdict() | {"time": format_time(w.clock_ms)} for w in writes]))
         return 0
     print(available)
-    print(f"{'entry':>10}  {'time (UTC)':23}  {'user':10}  {'count':>6}  statement")
-    for write in writes:
+    spans = [f"{w.entry}-{w.last}" if w.last > w.entry else str(w.entry) for w in writes]
+    width = max([10, *map(len, spans)])
+    print(f"{'entry':>{width}}  {'time (UTC)':23}  {'user':10}  {'count':>6}  statement")
+    for span, write in zip(spans, writes, strict=True):
         text = printable_line(shortened(write.text, MAX_HISTORY_CHARACTERS))
         at = format_time(write.clock_ms).removesuffix(" UTC")
-        print(f"{write.entry:>10}  {at}  {write.user:10}  {write.executions:>6}  {text}")
+        print(f"{span:>{width}}  {at}  {write.user:10}  {write.executions:>6}  {text}")
     return 0
 
 
