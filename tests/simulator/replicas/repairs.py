@@ -98,6 +98,8 @@ class Operator:
 
     def _has_majority(self, stuck: Process) -> bool:
         index, others = stuck.machine.applied.index + 1, self._sim.processes.values()
+        if any(p.replica is None for p in others):  # A shutdown can outlast the faults.
+            return False
         return stuck.health is Health.STUCK and all(
             p is stuck or (p.health is Health.HEALTHY and p.checked_after < index <= p.applied)
             for p in others
