@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 
 NEEDED = {
     "apsw", "blake3", "crc32c", "cryptography", "google", "grpc", "grpc_health", "msgspec", "re2",
-    "raftsql", "raftsql_driver", "raftsql_proto", "raftsql_common", "typing_extensions",
+    "raftsql", "raftsql_driver", "raftsql_proto", "raftsql_common", "typing_extensions", "uvloop",
     "tzdata",  # Only for its version.
     "cython_runtime", "grpc_tools", "grpc_reflection",  # grpcio loads those that are installed.
 }  # fmt: skip
