@@ -486,7 +486,7 @@ def test_begin_is_sent_only_with_first_statement() -> None:
     statement(script, current, done())
     statement(script, current, done())
     assert [frame.begin for frame in script.frames] == [Begin.IMMEDIATE, Begin.NO]
-    assert {frame.transaction for frame in script.frames} == {current.number}
+    assert {frame.transaction for frame in script.frames} == {current.attempt.number}
     assert {frame.session for frame in script.frames} == {0}
 
 
@@ -509,7 +509,7 @@ def test_first_statement_is_retried_with_new_transaction_id() -> None:
     numbers = [frame.transaction for frame in script.frames]
     assert script.nodes == ["a:1", "b:2", "b:2"]
     assert len(set(numbers)) == 3
-    assert current.number == numbers[-1]
+    assert current.attempt.number == numbers[-1]
     assert [type(send.frame) for send in script.sent] == [f.Rollback, f.Rollback]
 
 
@@ -519,7 +519,9 @@ def test_rejected_first_statement_does_not_begin_transaction() -> None:
     with pytest.raises(errors.OperationalError):
         statement(script, current, rejection(ErrorCode.SQL, 1, "no such table: t"))
     assert not current.open
-    assert script.sent[0].frame.transaction == script.frames[0].transaction != current.number
+    assert (
+        script.sent[0].frame.transaction == script.frames[0].transaction != current.attempt.number
+    )
 
 
 def test_constraint_error_in_first_statement_leaves_transaction_open() -> None:
@@ -600,7 +602,9 @@ def test_undecodable_first_response_does_not_begin_transaction() -> None:
     with pytest.raises(errors.OutcomeUnknown):
         statement(script, current, f.Result(0, msgspec.Raw(b"")))
     assert not current.open
-    assert script.sent[0].frame.transaction == script.frames[0].transaction != current.number
+    assert (
+        script.sent[0].frame.transaction == script.frames[0].transaction != current.attempt.number
+    )
 
 
 def test_transaction_cannot_commit_after_undecodable_result() -> None:
@@ -621,7 +625,7 @@ def test_interrupted_rollback_is_sent_again() -> None:
     current = begin_transaction(script)
     with pytest.raises(KeyboardInterrupt):
         script.play(current.rollback(), KeyboardInterrupt())
-    assert [send.frame.transaction for send in script.sent] == [current.number]
+    assert [send.frame.transaction for send in script.sent] == [current.attempt.number]
 
 
 def test_interrupted_first_statement_does_not_begin_transaction() -> None:
@@ -632,7 +636,7 @@ def test_interrupted_first_statement_does_not_begin_transaction() -> None:
     assert not current.open
     (sent,) = script.sent
     assert type(sent.frame) is f.Rollback
-    assert sent.frame.transaction == script.frames[0].transaction != current.number
+    assert sent.frame.transaction == script.frames[0].transaction != current.attempt.number
 
 
 def test_lost_commit_rejected_by_other_nodes_has_unknown_outcome() -> None:
@@ -778,7 +782,7 @@ def test_rollback_waits_and_accepts_any_response(response: Any) -> None:
     script = Script()
     current = begin_transaction(script)
     script.play(current.rollback(), response)
-    assert script.frames[0].transaction == current.number
+    assert script.frames[0].transaction == current.attempt.number
 
 
 def test_read_only_rollback_does_not_wait() -> None:
@@ -786,7 +790,7 @@ def test_read_only_rollback_does_not_wait() -> None:
     current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     script.play(current.rollback())
-    assert script.sent[0].frame.transaction == current.number
+    assert script.sent[0].frame.transaction == current.attempt.number
 
 
 def test_ids_are_unique_within_process() -> None:
