@@ -795,7 +795,7 @@ def test_read_only_rollback_does_not_wait() -> None:
 
 def test_ids_are_unique_within_process() -> None:
     one, other = (RemoteTransaction(Script().state, Begin.DEFERRED) for _ in range(2))
-    assert one.number != other.number
+    assert one.attempt.number != other.attempt.number
 
 
 def unread(script: Any) -> RemainingRows:
