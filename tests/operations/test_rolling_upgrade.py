@@ -79,7 +79,7 @@ def add_label(release: Path) -> None:
     responder = release / "raftsql/session/open_requests.py"
     done = "requests.done(self.request, FAILED if"
     replace_in_file(responder, done, f"write = requests._open.get(self.request, [0])[0]; {done}")
-    result = "msgspec.Raw(result), index, claim"
+    result = "msgspec.Raw(result), index, claim, clock_ms"
     replace_in_file(responder, result, f'{result}, write.options.label if write else ""')
 
 

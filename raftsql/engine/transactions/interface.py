@@ -30,6 +30,10 @@ class Transaction(Protocol):
     keeps_lock: bool
     """Whether the caller must also hold the write lock between requests."""
 
+    @property
+    def clock_ms(self) -> int:
+        """The time that the latest statement has seen, or 0 before the first one."""
+
     def execute_plain(
         self, plain: PlainPath, statement: Statement, clock_ms: int, seed: int
     ) -> Done:

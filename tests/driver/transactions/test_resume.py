@@ -240,6 +240,28 @@ def test_repeats_original_parameters_and_settings(world: World) -> None:
     assert set(connection.execute("SELECT * FROM item")) == {(b"old",), (0,)}
 
 
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("moment", [Moment.UNSENT, Moment.RECEIVED])
+def test_holder_sees_its_earlier_times(
+    world: World, monkeypatch: pytest.MonkeyPatch, mode: str, moment: Moment
+) -> None:
+    nodes = world.cluster.nodes.values()
+    ticks = count(world.leader.database.state.clock_ms + 1)
+    for node in nodes:
+        monkeypatch.setattr(node.database.group._replica.io, "clock_ms", ticks.__next__)
+    stamp = "INSERT INTO item VALUES(unixepoch('subsec')) RETURNING name"
+    connection = begun(world, mode, READ, f"{READ} FOR UPDATE")
+    seen = connection.execute(stamp).fetchall()
+    connection.execute("SAVEPOINT sent_ahead")
+    connection.execute(f"SELECT *, unixepoch('subsec') FROM ({MANY_ROWS})").fetchall()
+    world.crash()
+    seen += connection.execute(stamp).fetchall()
+    world.plan({0: (moment, world.crash)})
+    connection.commit()
+    world.crash()  # The next leader has the rows from the log.
+    assert other(world).execute("SELECT name FROM item").fetchall() == seen
+
+
 def test_large_transaction_keeps_no_transcript(world: World) -> None:
     connection = world.connect()
     for _ in range(3):

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import pytest
 
+from raftsql.engine.statements.headers import header_of
 from raftsql.raft.messages import TimeoutNow, VoteResponse
-from raftsql.replica.write_queue.claims import RESERVATION_MS, is_superseded
+from raftsql.replica.requests import Write
+from raftsql.replica.write_queue.claims import MAX_CLOCK_AGE_MS, RESERVATION_MS, is_superseded
 from raftsql.replica.write_queue.transactions import Mode
-from raftsql.sql.commands import ErrorCode, Settings
+from raftsql.sql.commands import CommandKind, ErrorCode, Settings, encode
 from raftsql_common.frames import Claim
-from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, noop
+from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
+from tests.support.write_paths import BOTH_PATHS
+
+STAMP = "INSERT INTO t (y) VALUES (round(unixepoch('subsec') * 1000)) RETURNING y"
+NOW_MS = 2_005_000
+"""The time on the new leader."""
 
 
 def take_over(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
@@ -85,3 +92,81 @@ def test_compacted_entries_may_have_been_writes(leader: ReplicaHarness) -> None:
     assert not is_superseded(node.log, claim)
     node.compact(node.log.applied)
     assert is_superseded(node.log, claim)
+
+
+def time_seen(client: Client, named_ms: int) -> object:
+    reply = client.execute(STAMP, clock_ms=named_ms)
+    client.harness.settle()
+    assert reply.done.rows == [[client.transaction.clock_ms]]
+    return client.transaction.clock_ms
+
+
+def resume_now(leader: ReplicaHarness, now_ms: int = NOW_MS) -> Client:
+    leader.io.wall_ms = now_ms
+    client, _ = resume(leader, take_over(leader))
+    leader.advance(RESERVATION_MS)
+    return client
+
+
+class TestEarlierTime:
+    pytestmark = BOTH_PATHS
+
+    @pytest.mark.parametrize(
+        ("age_ms", "is_used"),
+        [(1, True), (MAX_CLOCK_AGE_MS, True), (MAX_CLOCK_AGE_MS + 1, False), (-1, False)],
+    )
+    def test_is_used_only_if_recent(
+        self, leader: ReplicaHarness, age_ms: int, is_used: bool
+    ) -> None:
+        named_ms = NOW_MS - age_ms
+        assert time_seen(resume_now(leader), named_ms) == (named_ms if is_used else NOW_MS)
+
+    def test_needs_a_claim(self, leader: ReplicaHarness) -> None:
+        resume_now(leader).rollback()
+        assert time_seen(leader.begin(immediate=True), NOW_MS - 1) == NOW_MS
+
+    @pytest.mark.parametrize("writer", ["autocommit", "transaction", "another leader"])
+    def test_never_precedes_a_write(self, leader: ReplicaHarness, writer: str) -> None:
+        leader.io.wall_ms = NOW_MS
+        if writer == "autocommit":
+            leader.wrote(STAMP)
+        elif writer == "transaction":
+            (other := leader.begin()).execute(STAMP)
+            other.commit()
+            leader.settle()
+        else:
+            leader.lose_leadership()
+            leader.replicate(command(leader.node.log.last.index + 1, leader.node.term, STAMP))
+        ((written_ms,),) = leader.rows("SELECT CAST(y AS INTEGER) FROM t")
+        client = resume_now(leader, written_ms + 9)
+        assert time_seen(client, written_ms - 1) == written_ms
+        assert time_seen(client, written_ms + 2) == written_ms + 2
+        assert time_seen(client, written_ms + 1) == written_ms + 2
+
+    def test_follows_a_corrected_clock(self, leader: ReplicaHarness) -> None:
+        leader.io.wall_ms = 2 * NOW_MS
+        leader.wrote(STAMP)
+        leader.replica.write(Write(CommandKind.SET_CLOCK, encode(NOW_MS - 9), RecordingReply()))
+        leader.settle()
+        assert time_seen(resume_now(leader), NOW_MS - 1) == NOW_MS - 1
+
+    def test_survives_other_commands_and_earlier_claims(self, leader: ReplicaHarness) -> None:
+        claim = take_over(leader)
+        leader.io.wall_ms = NOW_MS
+        leader.replica.write(Write(CommandKind.QUERY_OUTCOME, b"", RecordingReply()))
+        leader.advance(RESERVATION_MS)
+        leader.session()
+        for number in range(2):
+            client, _ = resume(leader, Claim(claim.term, claim.index + number))
+            assert time_seen(client, NOW_MS - 9 + number) == NOW_MS - 9 + number
+            client.commit()
+            leader.settle()
+
+    def test_is_not_the_time_of_the_commit(self, leader: ReplicaHarness) -> None:
+        """A restore to a point in time selects entries by the time in their headers."""
+        client = resume_now(leader)
+        time_seen(client, NOW_MS - 9)
+        client.commit()
+        last = leader.node.log.last.index
+        (entry,) = leader.node.log.slice(last, last, max_bytes=0, max_entries=1)
+        assert header_of(entry.payload).clock_ms == NOW_MS
