@@ -472,6 +472,17 @@ def test_holder_of_write_lock_does_not_sleep_through_the_reservation() -> None:
     assert max(script.paused) * 1000 < RESERVATION_MS / 2
 
 
+def test_leader_interrupts_a_read_that_a_replay_has_moved_under_the_lock() -> None:
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    locked = f.Result(0, msgspec.Raw(f.encode(f.Done(0, 0))), claim=f.Claim(2, 5))
+    statement(script, current, done(), reads=True)
+    statement(script, current, locked)
+    with pytest.raises(errors.TransactionLost, match="over 1 s"):
+        statement(script, current, UNSENT, locked, error_response(ErrorCode.TIMEOUT))
+    assert script.frames[-1].timeout_ms <= 1000
+
+
 def begin_transaction(script: Script) -> RemoteTransaction:
     script.with_session(script.state.session.number or 7)
     current = RemoteTransaction(script.state, Begin.DEFERRED)

@@ -304,6 +304,40 @@ def test_giving_up_commits_nothing_and_frees_lock(world: World, action: str, num
     assert counter(world) == 0
 
 
+@pytest.mark.parametrize(
+    ("mode", "last", "is_resumed"),
+    [
+        ("DEFERRED", INCREMENT, False),
+        ("CONCURRENT", f"{READ} FOR UPDATE", False),
+        ("IMMEDIATE", INCREMENT, True),
+        ("DEFERRED", READ, True),
+        ("CONCURRENT", INCREMENT, True),
+    ],
+)
+def test_slow_reads_are_not_moved_under_the_lock(
+    world: World, monkeypatch: pytest.MonkeyPatch, mode: str, last: str, is_resumed: bool
+) -> None:
+    slow = f"{READ} AS slow"
+
+    def take_half_the_limit() -> None:
+        end = world.now() + remote.MAX_EXTRA_HOLD_S / 2
+        world.until(lambda: world.now() > end)
+
+    def next_fault(frame: Any) -> tuple[Moment | None, Callable[[], None]]:
+        is_slow = slow.encode() in getattr(frame, "body", b"")
+        return Moment.PROCESSED if is_slow else None, take_half_the_limit
+
+    connection = begun(world, mode, slow, slow, slow, last)
+    world.crash()
+    monkeypatch.setattr(world, "next_fault", next_fault)
+    if is_resumed:
+        connection.execute(READ)
+    else:
+        with pytest.raises(TransactionLost, match="over 1 s"):
+            connection.execute(READ)
+        assert counter(world) == 0
+
+
 def test_stays_within_the_timeout(world: World) -> None:
     connection = begun(world, "IMMEDIATE")
     world.crash()
