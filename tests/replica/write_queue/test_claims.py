@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import pytest
 
 from raftsql.engine.statements.headers import header_of
-from raftsql.raft.messages import TimeoutNow, VoteResponse
+from raftsql.raft.messages import (
+    Append,
+    AppendAccepted,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    TimeoutNow,
+    VoteResponse,
+)
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.claims import MAX_CLOCK_AGE_MS, RESERVATION_MS, is_superseded
+from raftsql.replica.write_queue.claims import (
+    MAX_CLOCK_AGE_MS,
+    MAX_RESERVATION_MS,
+    RESERVATION_MS,
+    is_superseded,
+)
 from raftsql.replica.write_queue.transactions import Mode
 from raftsql.sql.commands import CommandKind, ErrorCode, Settings, encode
 from raftsql_common.frames import Claim
@@ -19,7 +34,7 @@ NOW_MS = 2_005_000
 """The time on the new leader."""
 
 
-def take_over(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
+def win_election(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
     """Let the node succeed another leader, and return the claim of that leader's lock holder."""
     node = leader.node
     leader.lose_leadership()
@@ -27,6 +42,12 @@ def take_over(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
     claim = Claim(node.term, node.log.last.index)
     leader.receive(TimeoutNow(node.term, drained), 3)
     leader.receive(VoteResponse(node.term, granted=True, pre=False))
+    return claim
+
+
+def take_over(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
+    """Like `win_election`, but also commit the first entry of the term."""
+    claim = win_election(leader, drained=drained)
     leader.settle()
     return claim
 
@@ -52,6 +73,46 @@ def test_reservation_delays_only_writes_after_unclean_change(
     leader.advance(RESERVATION_MS)
     leader.settle()
     assert write.done
+
+
+@pytest.mark.parametrize(
+    ("round_trips_ms", "disk_ms", "stall_ms", "expected_ms"),
+    [
+        pytest.param({2: 5}, 0, 0, RESERVATION_MS, id="dead peer"),
+        pytest.param({2: 5, 3: 80}, 0, 0, RESERVATION_MS, id="distant peer"),
+        pytest.param({2: 5}, 100, 0, RESERVATION_MS, id="slow disk"),
+        pytest.param({2: 5}, 0, 60, RESERVATION_MS, id="late first response"),
+        pytest.param({2: 80}, 0, 0, 640, id="regions"),
+        pytest.param({2: 150}, 0, 0, MAX_RESERVATION_MS, id="continents"),
+    ],
+)
+def test_reservation_grows_only_with_the_distance_to_a_majority(
+    leader: ReplicaHarness,
+    round_trips_ms: dict[int, int],
+    disk_ms: int,
+    stall_ms: int,
+    expected_ms: int,
+) -> None:
+    win_election(leader)
+    responses: dict[int, list[tuple[Message, int]]] = defaultdict(list)
+    elapsed_ms = reserved_ms = 0
+    while leader.replica.lock.is_reserved:
+        sent, leader.io.sent = leader.io.sent, []
+        for envelope in (each for each in sent if each.target in round_trips_ms):
+            peer = envelope.target
+            due_ms = max(stall_ms, elapsed_ms + round_trips_ms[peer])
+            match envelope.message:
+                case Heartbeat(term, _, sequence):
+                    responses[due_ms].append((HeartbeatResponse(term, sequence), peer))
+                case Append(term, previous, entries, _, sequence):
+                    accepted = AppendAccepted(term, previous.index + len(entries), sequence)
+                    responses[due_ms + disk_ms].append((accepted, peer))
+        elapsed_ms += 1
+        reserved_ms += leader.node.committed_in_term
+        leader.advance(1)
+        for response in responses[elapsed_ms]:
+            leader.receive(*response)
+    assert reserved_ms == expected_ms
 
 
 def test_claims_go_first_in_their_original_order(leader: ReplicaHarness) -> None:
