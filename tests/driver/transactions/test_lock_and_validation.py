@@ -68,3 +68,37 @@ def test_for_update_does_not_ask_for_the_lock_again(
     connection.execute("SELECT * FROM t FOR UPDATE")
     assert len(world.sent) == 2
     assert is_blocked(other)
+
+
+@pytest.mark.parametrize("level", ["SERIALIZABLE", "CONCURRENT"])
+@pytest.mark.parametrize("crashes", [False, True])
+def test_failed_first_query_is_validated(
+    world: World, other: Any, level: str, crashes: bool
+) -> None:
+    connection = world.connect(isolation_level=level)
+    with pytest.raises(raftsql.OperationalError, match="JSON"):
+        connection.execute("SELECT json(x) FROM t")
+    other.execute("UPDATE t SET x = '[1]'")
+    if crashes:
+        world.crash()
+    with pytest.raises(raftsql.SerializationFailure), connection:
+        connection.execute("UPDATE t SET x = '[]'")
+
+
+def test_failed_first_query_keeps_the_lock(world: World, other: Any) -> None:
+    connection = world.connect(isolation_level="SERIALIZABLE IMMEDIATE")
+    with pytest.raises(raftsql.OperationalError, match="JSON"):
+        connection.execute("SELECT json(x) FROM t")
+    assert is_blocked(other)
+
+
+@pytest.mark.parametrize("query", ["SELECT json(x) FROM t", "SELECT * FROM missing", "SELECT FROM"])
+def test_continues_after_failed_first_query(world: World, other: Any, query: str) -> None:
+    connection = world.connect(isolation_level="SERIALIZABLE")
+    with pytest.raises(raftsql.DatabaseError):
+        connection.execute(query)
+    other.execute("INSERT INTO t VALUES('unrelated')")
+    connection.execute("DELETE FROM t")
+    world.crash()
+    connection.commit()
+    assert other.execute("SELECT * FROM t").fetchall() == []
