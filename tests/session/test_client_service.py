@@ -472,11 +472,11 @@ async def test_sends_rollbacks_to_unresponsive_leader(
         lambda stream: stream.receive([frames.Commit(2, 5)]),
         lambda stream: stream.receive([run(2, "SELECT 1", transaction=5)]),
     ]
-    for end in ends:
+    for end, revoke in zip(ends, [True, False, True, True], strict=True):
         stream = service.open_stream(None, Client())
         stream.transactions.forwarded.add(5)
         end(stream)
-        assert upstream.sent.pop() == frames.Rollback(0, 5)
+        assert upstream.sent.pop() == frames.Rollback(0, 5, revoke)
         assert not upstream.sent
 
 

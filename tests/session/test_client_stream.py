@@ -18,7 +18,7 @@ from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
 from raftsql.replica.requests import RequestError
-from raftsql.replica.write_queue.claims import RESERVATION_MS
+from raftsql.replica.write_queue.claims import RESERVATION_MS, is_superseded
 from raftsql.session import client_stream, responses
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
@@ -465,6 +465,13 @@ def test_disconnect_rolls_back_forwarded_transaction(follower: StreamHarness) ->
     last = follower.service.forwarded[-1]
     assert isinstance(last, Rollback)
     assert last.transaction == 3
+
+
+@pytest.mark.parametrize("revoke", [False, True])
+def test_rollback_is_logged_only_to_revoke_a_claim(harness: StreamHarness, revoke: bool) -> None:
+    begun = harness.request(harness.run("BEGIN IMMEDIATE", transaction=3, begin=Begin.IMMEDIATE))
+    harness.request(Rollback(9, 3, revoke))
+    assert is_superseded(harness.stage.node.log, begun.claim) == revoke
 
 
 def test_forwarded_rollback_gets_one_response(follower: StreamHarness) -> None:

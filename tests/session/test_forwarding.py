@@ -200,7 +200,7 @@ async def test_unresponsive_leader_rolls_back_only_transactions_with_open_reques
     upstream.forward(run(2, transaction=6), idle)
     upstream.forward(run(2, transaction=5), waiting)
     rollback, again, restarted = (await leader.wait_for_frames(6))[3:]
-    assert rollback == frames.Rollback(0, first.transaction)
+    assert rollback == frames.Rollback(0, first.transaction, revoke=True)
     assert again.transaction == second.transaction, "the idle transaction is kept"
     assert restarted.transaction != first.transaction
 
@@ -287,7 +287,7 @@ async def test_forgets_transaction_after_commit_with_unknown_outcome(
     else:
         upstream.on_leader_unresponsive()
         rollback = (await leader.wait_for_frames(4))[-1]  # A failed commit would leave it open.
-        assert rollback == frames.Rollback(0, begun.transaction)
+        assert rollback == frames.Rollback(0, begun.transaction, revoke=True)
     assert client.ended == [5]
     assert not upstream._transactions
 

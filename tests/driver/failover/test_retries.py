@@ -481,6 +481,7 @@ def test_leader_interrupts_a_read_that_a_replay_has_moved_under_the_lock() -> No
     with pytest.raises(errors.TransactionLost, match="over 1 s"):
         statement(script, current, UNSENT, locked, error_response(ErrorCode.TIMEOUT))
     assert script.frames[-1].timeout_ms <= 1000
+    assert [send.frame.revoke for send in script.sent] == [True, True]
 
 
 def begin_transaction(script: Script) -> RemoteTransaction:

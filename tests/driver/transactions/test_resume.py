@@ -371,6 +371,24 @@ def test_decision_is_final_although_the_client_has_missed_it(world: World, decis
     assert counter(world) == 1
 
 
+def test_disconnected_holder_cannot_commit_beside_its_successor(world: World) -> None:
+    second, third = other(world), other(world)
+    for connection in (second, third) * 3:  # Open the sessions, and reach the plain path.
+        connection.execute(INCREMENT)
+    first = begun(world, "IMMEDIATE", INCREMENT)
+    world.partition()
+    for stream in list(first._cluster.streams.values()):
+        stream.end("the connection was reset")
+    with suppress(raftsql.Error):  # An unreplicated entry would give the successor a later claim.
+        third.execute(INCREMENT, timeout=0.1)
+    second.execute("BEGIN IMMEDIATE")
+    if world.leader in world.isolated:
+        world.crash()
+    with pytest.raises(TransactionLost, match="another writer"):
+        first.commit()
+    second.commit()
+
+
 def test_claim_is_void_after_a_leader_that_it_has_missed(world: World) -> None:
     first = begun(world, "IMMEDIATE", INCREMENT)
     world.crash()
