@@ -18,6 +18,7 @@ ROWS = list(ROW.finditer((ROOT / "docs/reference/limits.md").read_text(encoding=
 
 SETTINGS = "raftsql.server.settings.ServeSettings"
 SQL_LIMITS = "raftsql.session.sql.limits"
+CLAIMS = "raftsql.replica.write_queue.claims"
 CONSTANTS = {
     "Statement timeout": f"{SETTINGS}.statement_timeout_ms",
     "Transaction timeout": f"{SETTINGS}.transaction_timeout_ms",
@@ -93,6 +94,11 @@ CONSTANTS = {
     "Statements in a concurrent transaction": (
         "raftsql.engine.transactions.concurrent.MAX_HISTORY_STATEMENTS"
     ),
+    "Time to reclaim": (
+        f"{CLAIMS}.RESERVATION_ROUND_TRIPS {CLAIMS}.RESERVATION_MS {CLAIMS}.MAX_RESERVATION_MS"
+    ),
+    "Replay of statements": "raftsql_driver.transactions.remote.MAX_EXTRA_HOLD_S",
+    "Age of a replayed": f"{CLAIMS}.MAX_CLOCK_AGE_MS",
     "Size of a concurrent transaction": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
     "Duration of a statement in a concurrent": (
         "raftsql.replica.write_queue.transactions.MAX_REPLAYABLE_MS"
