@@ -218,7 +218,7 @@ def virtual_cluster(directory: Path) -> Iterator[World]:
     steps = {Request: Client.request, Wait: Client.wait, Pause: Client.pause}
     with ExitStack() as stack:
         for replacement in (
-            patch("raftsql.replica.loop._clock_ns", lambda: world.clock.now_ns),
+            world.clock.installed_in_raftsql(),
             patch("raftsql_driver.network.cluster.monotonic", world.now),
             patch("raftsql.session.forwarding.Forwarder.forward", lambda *_: False),
             patch.object(EventLoop, "time", lambda _: world.now()),
