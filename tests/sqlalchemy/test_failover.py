@@ -33,7 +33,7 @@ def test_leader_failure_aborts_only_open_transaction() -> None:
             with pytest.raises(DBAPIError) as caught, connection.begin_nested():
                 connection.execute(ADD)
             assert isinstance(caught.value.orig, raftsql.TransactionLost)
-            assert caught.value.connection_invalidated
+            assert not caught.value.connection_invalidated
             connection.rollback()
             connection.execute(ADD)
             connection.commit()

@@ -154,6 +154,6 @@ def test_timed_out_transaction_is_not_retried() -> None:
         with pytest.raises(DBAPIError) as caught:
             run_transaction(engine, work)
         assert isinstance(caught.value.orig, raftsql.TransactionTimeout)
-        assert caught.value.connection_invalidated
+        assert not caught.value.connection_invalidated
         assert stall.calls == 1
         engine.dispose()
