@@ -198,6 +198,26 @@ async def test_connections_are_configured_once_and_reset_on_return(
     assert server.query("SELECT a, count(*) FROM t GROUP BY a") == [("configure", 2), ("reset", 3)]
 
 
+@pytest.mark.parametrize("level", [None, "READ COMMITTED"])
+@pytest.mark.parametrize(
+    "options", [{"isolation_level": "SERIALIZABLE"}, {"autocommit": False}, {"autocommit": True}]
+)
+async def test_returned_connection_has_the_pools_isolation_level(
+    make: MakePool, options: dict[str, Any], level: str | None
+) -> None:
+    pool = make(kwargs=options)
+    connection = await call_method(pool.getconn)
+    mode = connection.isolation_level, connection.autocommit
+    if isinstance(connection, AsyncConnection):
+        await connection.set_isolation_level(level)
+    else:
+        connection.isolation_level = level
+    await call_method(pool.putconn, connection)
+    assert await call_method(pool.getconn) is connection
+    assert (connection.isolation_level, connection.autocommit) == mode
+    await call_method(pool.putconn, connection)
+
+
 @pytest.mark.parametrize("name", ["configure", "reset"])
 async def test_failing_callback_does_not_leak_capacity(
     kind: Any, make: MakePool, name: str
