@@ -13,10 +13,10 @@ import pytest
 
 import raftsql
 from raftsql import TransactionLost
-from raftsql.replica.write_queue.transactions import ClientTransaction
 from raftsql_common.frames import Commit
 from raftsql_driver.django.transactions import ManagedTransactions
 from raftsql_driver.transactions import remote, transcript
+from tests.driver.transactions import injected_bugs
 from tests.driver.transactions.virtual_cluster import Moment, World, virtual_cluster
 
 MODES = ("DEFERRED", "IMMEDIATE", "CONCURRENT")
@@ -139,25 +139,12 @@ def check_lock_is_a_mutex(world: World) -> None:
     assert counter(world) == 0
 
 
-def _no_comparison(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transcript.RowDigest, "value", lambda _: b"")
-
-
-def _doubt_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    retries = remote.Retries
-    patch.setattr(remote, "Retries", lambda *arguments, **_: retries(*arguments, idempotent=True))
-
-
-def _any_claim_is_honored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ClientTransaction, "_check_claim", lambda *_: True)
-
-
 @pytest.mark.parametrize(
     ("check", "inject"),
     [
-        (check_changed_result_is_reported, _no_comparison),
-        (check_applied_commit_is_not_repeated, _doubt_is_ignored),
-        (check_lock_is_a_mutex, _any_claim_is_honored),
+        (check_changed_result_is_reported, injected_bugs.no_comparison),
+        (check_applied_commit_is_not_repeated, injected_bugs.doubt_is_ignored),
+        (check_lock_is_a_mutex, injected_bugs.any_claim_is_honored),
     ],
 )
 def test_rule_holds_and_its_injected_bug_is_detected(

@@ -150,6 +150,9 @@ class World:
         with patch.multiple(blocking, shared_cluster=lambda _: client, connected=lambda _: client):
             return kind(URL, **options)
 
+    def can_send(self, source: Node, target: Node) -> bool:
+        return self.isolated.isdisjoint((source, target))
+
     def plan(self, faults: dict[int, tuple[Moment, Callable[[], object]]]) -> None:
         """Schedule faults by the number of their request. The next request has the number 0."""
         self.sent = []
@@ -207,12 +210,12 @@ class World:
 
 
 @contextmanager
-def virtual_cluster(directory: Path) -> Iterator[World]:
-    world = World()
+def virtual_cluster(directory: Path, world: World | None = None) -> Iterator[World]:
+    world = world or World()
     deliver = Node.receive
 
     def receive(node: Node, source: int, data: bytes) -> None:
-        if world.isolated.isdisjoint((node, node.nodes[source])):
+        if world.can_send(node.nodes[source], node):
             deliver(node, source, data)
 
     steps = {Request: Client.request, Wait: Client.wait, Pause: Client.pause}

@@ -1,0 +1,21 @@
+"""Mistakes in resuming a transaction, which the tests must detect."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.replica.write_queue.transactions import ClientTransaction
+from raftsql_driver.transactions import remote, transcript
+
+
+def no_comparison(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(transcript.RowDigest, "value", lambda _: b"")
+
+
+def doubt_is_ignored(patch: pytest.MonkeyPatch) -> None:
+    retries = remote.Retries
+    patch.setattr(remote, "Retries", lambda *arguments, **_: retries(*arguments, idempotent=True))
+
+
+def any_claim_is_honored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ClientTransaction, "_check_claim", lambda *_: True)

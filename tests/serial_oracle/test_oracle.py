@@ -1,0 +1,41 @@
+"""A few seeds of the serial oracle. `make serial-oracle` runs more."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+pytest.importorskip("greenlet")
+
+from tests.driver.transactions import injected_bugs
+from tests.serial_oracle.simulation import TRANSACTIONS, simulate
+
+pytestmark = pytest.mark.slow
+
+MAX_SEEDS = 30
+"""The number of seeds within which an injected bug must appear."""
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_history_has_no_anomaly(seed: int) -> None:
+    anomalies, counts = simulate(seed)
+    assert not anomalies
+    assert counts["committed"] > TRANSACTIONS / 4
+    assert counts["replays"]
+
+
+@pytest.mark.parametrize(
+    ("inject", "rule"),
+    [
+        (injected_bugs.no_comparison, "result"),
+        (injected_bugs.doubt_is_ignored, "outcome"),
+        (injected_bugs.any_claim_is_honored, "lock"),
+    ],
+)
+def test_detects_injected_bug(
+    monkeypatch: pytest.MonkeyPatch, inject: Callable[[pytest.MonkeyPatch], None], rule: str
+) -> None:
+    inject(monkeypatch)
+    anomalies = (each for seed in range(MAX_SEEDS) for each in simulate(seed).anomalies)
+    assert any(each.rule == rule for each in anomalies)
