@@ -473,6 +473,8 @@ def test_logs_each_attempt(world: World, caplog: pytest.LogCaptureFixture) -> No
     connection = begun(world, "DEFERRED", READ)
     world.crash()
     connection.execute("SELECT random()")
+    # If the first leader returned without having stepped down, it could get a third attempt.
+    world.until(lambda: not any(node.database.group.leads for node in world.isolated))
     world.crash()
     with pytest.raises(TransactionLost):
         connection.execute(READ)
