@@ -81,9 +81,14 @@ class PreferredLeader:
         self._handovers.append(handover)
 
     def _is_fit(self, target: NodeId) -> bool:
-        """Return whether a voter can serve, and would not hand back for lack of disk space."""
+        """Return whether a voter can serve, has disk space, and is near enough to be elected."""
         node = self._node
-        return target in node.successors(applied=0) and not node.status().peers[target].lacks_room
+        if target not in node.successors(applied=0):
+            return False
+        peer = node.status().peers[target]
+        timeout_ms = node.config.election_timeout_ms
+        is_near = peer.round_trip_ms is not None and peer.round_trip_ms <= timeout_ms
+        return is_near and not peer.lacks_room
 
     def _is_in_long_write(self) -> bool:
         """Return whether a transfer would waste an autocommit write, such as an index build."""
