@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -28,6 +29,7 @@ from raftsql.replica.database import RequestError
 from raftsql.sql.commands import ErrorCode
 from tests.support.fake_nodes import DIALER, serving_nodes
 from tests.support.ports import free_port
+from tests.support.virtual_time import on_virtual_clock
 
 SECONDS = 30.0
 
@@ -220,6 +222,38 @@ async def test_passes_on_rejection_from_leader(address: str) -> None:
     with pytest.raises(CallRejected, match=r"^the details$") as raised:
         await call_leader(node, DIALER, run_locally, RemoteCall(rejects), SECONDS)
     assert raised.value.status is grpc.StatusCode.FAILED_PRECONDITION
+
+
+class SlowChannel:
+    """A channel that needs three round trips of two seconds to connect."""
+
+    def __init__(self) -> None:
+        self._connected = asyncio.Event()
+        asyncio.get_running_loop().call_later(6, self._connected.set)
+
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        states = grpc.ChannelConnectivity
+        return states.READY if self._connected.is_set() else states.CONNECTING
+
+    async def wait_for_state_change(self, _: grpc.ChannelConnectivity) -> None:
+        await self._connected.wait()
+
+
+@pytest.mark.parametrize(("leads_seconds", "result"), [(60, "done there"), (2, "done here")])
+@on_virtual_clock
+async def test_keeps_connecting_to_slow_leader_while_it_leads(
+    leads_seconds: int, result: str
+) -> None:
+    node = follower("slow:1")
+    dialer = Mock(channel=lambda _: nullcontext(SlowChannel()))
+
+    def take_over() -> None:
+        node.leader_address = "here:1"
+        node.leads = node.is_confirmed_leader = True
+
+    asyncio.get_running_loop().call_later(leads_seconds, take_over)
+    leader = RemoteCall(lambda: "done there")
+    assert await call_leader(node, dialer, run_locally, leader, SECONDS) == result
 
 
 async def test_times_out_without_leader() -> None:
