@@ -18,7 +18,7 @@ import grpc
 import msgspec
 
 from raftsql.auth import authenticator as auth
-from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, AuthError, CallRejected
+from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, AuthError, Caller, CallRejected
 from raftsql.auth.secret import DecryptionError
 from raftsql.cluster.leader_proxy import (
     LeaderService,
@@ -156,10 +156,11 @@ class UsersService(LeaderService):
     async def Login(
         self, request: users_pb2.LoginRequest, context: Context
     ) -> users_pb2.LoginResponse:
-        peer = CALL.get().connection.peer
+        call = CALL.get()
         user, signature = self._authenticator.prove(
-            request.user, request.nonce, request.client_nonce, request.proof, peer
+            request.user, request.nonce, request.client_nonce, request.proof, call.connection.peer
         )
+        call.caller = Caller(user.name, user.number, user.since)
         token = self._authenticator.token_of(user)
         return users_pb2.LoginResponse(token=token, seconds=TOKEN_SECONDS, signature=signature)
 
