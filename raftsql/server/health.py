@@ -28,6 +28,9 @@ OVERDUE_SECONDS = 600.0
 SLOWEST_BYTES_PER_SECOND: Final = 512 << 10
 """The speed that determines the additional time for work that reads the whole database."""
 
+SLOW_LINK_SECONDS: Final = 20.0
+"""The time for which a leader's link may be slow, for example because of a large write."""
+
 _RESTART: Final = "restart the node if this persists"
 
 
@@ -86,13 +89,17 @@ class HealthMonitor:
         self._waits: dict[str, _Wait] = {}
         self._write: int | None = None
         self._seconds = 0.0
+        self._slow_link_seconds = 0.0
         self._logged_at: dict[str, float] = {}
 
-    def check(self, duties: Iterable[Duty], write: int | None) -> None:
+    def check(
+        self, duties: Iterable[Duty], write: int | None, *, has_slow_link: bool = False
+    ) -> None:
         """Update and log the problems. Call this every `CHECK_SECONDS`, with `Upkeep.write`."""
         is_excused = write is not None and write == self._write
         self._write = write
         self._seconds += CHECK_SECONDS
+        self._slow_link_seconds = self._slow_link_seconds + CHECK_SECONDS if has_slow_link else 0
         waits = {}
         for duty in duties:
             seconds = 0.0
@@ -101,7 +108,7 @@ class HealthMonitor:
                 seconds = before.seconds + (0 if is_excused else CHECK_SECONDS)
             waits[duty.name] = _Wait(duty, seconds)
         self._waits = waits
-        self._log([*self._overdue_problems(), *self._certificate_problems()])
+        self._log(self._logged_problems())
 
     def _log(self, problems: list[str]) -> None:
         self._logged_at = {text: self._logged_at.get(text, -math.inf) for text in problems}
@@ -114,10 +121,26 @@ class HealthMonitor:
         """Return whether each duty is overdue."""
         return {name: wait.is_overdue for name, wait in self._waits.items()}
 
+    @property
+    def link_stays_slow(self) -> bool:
+        """Whether this node has been a leader with a slow link for over `SLOW_LINK_SECONDS`."""
+        return self._slow_link_seconds > SLOW_LINK_SECONDS
+
     def problems(self) -> list[str]:
         """Describe each problem and its remedy."""
         failures = [f"job {j.name} is failing: {j.failure}" for j in self._jobs() if j.failure]
-        return [*failures, *self._overdue_problems(), *self._certificate_problems()]
+        return [*failures, *self._logged_problems()]
+
+    def _logged_problems(self) -> list[str]:
+        """Return the problems other than failing jobs, which log their own errors."""
+        return [*self._link_problems(), *self._overdue_problems(), *self._certificate_problems()]
+
+    def _link_problems(self) -> Iterator[str]:
+        if self.link_stays_slow:
+            yield (
+                "the leader's round trip to a majority exceeds the election timeout, so writes are"
+                " slow. If only this node's link is bad, run `raftsql transfer`"
+            )
 
     def _overdue_problems(self) -> Iterator[str]:
         for name, wait in self._waits.items():

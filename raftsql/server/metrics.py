@@ -92,6 +92,11 @@ METRICS: Final = (
         "Time that a member took to respond to a recent heartbeat (leader only)",
         ("peer",),
     ),
+    Spec(
+        "raft_leader_link_slow",
+        GAUGE,
+        "1 if this leader's round trip to a majority stays above the election timeout",
+    ),
     Spec("raft_elections_total", COUNTER, "Number of elections that this node has started"),
     Spec("raft_leader_changes_total", COUNTER, "Number of leader changes that this node has seen"),
     Spec("raft_log_compactions_total", COUNTER, "Number of Raft log compactions"),

@@ -16,7 +16,7 @@ from raftsql.backup.backups import BackupError, Backups
 from raftsql.databases.control import summarize
 from raftsql.engine.files import checksum, snapshot
 from raftsql.replica.checkpoints import rules
-from raftsql.replica.database import LogLimits
+from raftsql.replica.database import LogLimits, RaftGroup
 from raftsql.replica.files.background_jobs import Scan
 from raftsql.server import health
 from raftsql.server.node import NodeServer, Tls
@@ -111,6 +111,26 @@ async def test_compaction_is_overdue_only_after_a_long_write(server: NodeServer)
     assert overdue_after(server, 10) == {"log_compaction"}
     await loop.log_compaction.compact()
     assert not overdue_after(server, 1)
+
+
+async def test_reports_only_a_link_that_stays_slow(
+    server: NodeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_reported_after(seconds: int, *, is_slow: bool) -> bool:
+        monkeypatch.setattr(RaftGroup, "has_slow_link", is_slow)
+        for _ in range(seconds):
+            server._check_health(server.database)
+        status = server.status()
+        is_reported = any("round trip" in problem for problem in status.problems)
+        assert f"\nraftsql_raft_leader_link_slow {is_reported:d}" in server.metrics()
+        assert status.ready
+        return is_reported
+
+    monkeypatch.setattr(health, "CHECK_SECONDS", 1)
+    for _ in range(2):
+        assert not is_reported_after(15, is_slow=True)  # A large write on a narrow link.
+        assert is_reported_after(15, is_slow=True)
+        assert not is_reported_after(1, is_slow=False)
 
 
 async def test_reports_archive_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
