@@ -8,6 +8,8 @@ have been read. For that many iterations, the node would send and receive no Raf
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +21,8 @@ try:
 except ImportError:
     from asyncio import SelectorEventLoop as Loop  # type: ignore[assignment]
 
+log = logging.getLogger("raftsql.net")
+
 Ts = TypeVarTuple("Ts")
 
 _GRPC_CALLBACK: Final = "PollerCompletionQueue._handle_events"
@@ -28,11 +32,24 @@ _GRPC_CALLBACK: Final = "PollerCompletionQueue._handle_events"
 class EventLoop(Loop):
     """No other loop in the process may use gRPC: two loops could discard every byte."""
 
+    has_grpc_socket = False
+
     def add_reader(self, fd: Any, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
         if isinstance(callback, partial) and callback.func.__qualname__ == _GRPC_CALLBACK:
+            self.has_grpc_socket = True
             super().add_reader(fd, _wake_once, fd, callback)
         else:
             super().add_reader(fd, callback, *args)
+
+
+def warn_if_grpc_is_unrecognized() -> None:
+    """Warn unless the running loop has found grpcio's socket. Call this once gRPC has started."""
+    loop = asyncio.get_running_loop()
+    if not (isinstance(loop, EventLoop) and loop.has_grpc_socket):
+        log.warning(
+            "the event loop does not recognize grpcio's socket, so heavy load may cause elections;"
+            " install the version of grpcio in raftsql's constraints.txt"
+        )
 
 
 def _wake_once(wakeups: socket.socket, handle_events: Callable[[], None]) -> None:

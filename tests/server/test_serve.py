@@ -84,6 +84,16 @@ def test_reports_all_services_as_serving(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
+def test_event_loop_recognizes_grpcio(tmp_path: Path) -> None:
+    node = Node(tmp_path / "node").start()
+    try:
+        node.wait_until_ready()
+    finally:
+        node.stop()
+    assert "grpcio's socket" not in node.output()
+
+
+@pytest.mark.e2e
 def test_node_waiting_to_bootstrap_is_not_serving_and_stops_on_sigterm(tmp_path: Path) -> None:
     node = Node(tmp_path / "node", "--join", NO_NODE, "--bootstrap-expect", "2").start()
     try:
