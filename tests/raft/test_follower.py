@@ -181,3 +181,12 @@ def test_matched_index_resets_on_leader_change() -> None:
     cluster.read(1, 7)
     responses(cluster, 3, 1, ReadIndexResponse(3, cluster[1].read_requests.round, index=3))
     assert cluster[1].log.committed == 1
+
+
+def test_response_to_empty_append_waits_until_term_is_durable() -> None:
+    cluster = follower(1)
+    cluster.pause_disk(1)
+    assert not responses(cluster, 2, 1, Append(2, Position(1, 1), commands((2, 2)), 0, 1))
+    assert not responses(cluster, 2, 1, Append(2, Position(2, 2), [], 0, 2))
+    cluster.resume_disk(1)
+    assert AppendAccepted(2, 2, 2) in [envelope.message for envelope in cluster.network.in_flight]

@@ -30,6 +30,13 @@ from tests.support.server import (
 from tests.support.waiting import until
 
 
+@pytest.mark.parametrize("flags", [[], ["--learner"]])
+async def test_introduction_says_whether_node_is_learner(tmp_path: Path, flags: list[str]) -> None:
+    server = create_server(tmp_path, "--join", "127.0.0.1:1", *flags)
+    assert server.peers.introduce().learner == bool(flags)
+    await server.close()
+
+
 async def test_introduces_itself_but_rejects_joins_before_start(tmp_path: Path) -> None:
     server = create_server(tmp_path, "--node-id", "3")
     introduction = server.peers.introduce()
