@@ -6,16 +6,18 @@ from raftsql.raft.interface import NodeView
 from raftsql.raft.membership import majority
 
 
-def majority_round_trip_ms(node: NodeView) -> int:
-    """Return the leader's round trip to the nearest majority, or 0 if `node` doesn't lead.
+def majority_round_trip_ms(node: NodeView) -> int | None:
+    """Return the leader's round trip to the nearest majority, or None if it is unknown.
 
-    A silent voter doesn't count, because its latest measurement is out of date.
+    Unlike a commit, a heartbeat doesn't wait until the log is on disk. A silent voter doesn't
+    count, because its latest measurement is out of date.
     """
+    measured = {node.id: 0}
+    for peer, status in node.status().peers.items():
+        is_silent = status.last_contact_ms > node.config.election_timeout_ms
+        if status.round_trip_ms is not None and not is_silent:
+            measured[peer] = status.round_trip_ms
     voters = node.membership.voters
-    round_trips = sorted(
-        status.round_trip_ms or 0
-        for peer, status in node.status().peers.items()
-        if peer in voters and status.last_contact_ms <= node.config.election_timeout_ms
-    )
-    needed = majority(len(voters)) - (node.id in voters)
-    return max(round_trips[:needed], default=0)
+    nearest = sorted(measured[voter] for voter in voters if voter in measured)
+    needed = majority(len(voters))
+    return nearest[needed - 1] if len(nearest) >= needed else None
