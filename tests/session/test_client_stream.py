@@ -83,6 +83,16 @@ def test_vacuum_may_use_disk_reserve(harness: StreamHarness) -> None:
     assert rejected.code == apsw.SQLITE_FULL
 
 
+@pytest.mark.parametrize(
+    ("sql", "result"), [("DELETE FROM t WHERE y IN old", Done), ("UPDATE t SET y = 1", Failed)]
+)
+def test_statement_after_with_decides_about_disk_reserve(
+    harness: StreamHarness, sql: str, result: type
+) -> None:
+    harness.service.replica_loop.disk_space.cluster_is_low = True
+    assert isinstance(harness.execute(f"WITH old AS (SELECT 'DELETE') {sql}"), result)
+
+
 def test_executemany_and_script(harness: StreamHarness) -> None:
     many = Run(1, Work.MANY, encode(Many("INSERT INTO t (y) VALUES (?)", [[1], [2]])))
     assert decode_response(harness.request(many)) == Done(2, 2, counted=(1, 2))
