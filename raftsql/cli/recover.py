@@ -21,7 +21,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import StoppedDatabase
 from raftsql.server.settings import address
-from raftsql.storage.datadir import is_data_dir
+from raftsql.storage.datadir import database_directories, is_data_dir
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
 from raftsql_common.routing import DIRECTORY
@@ -59,8 +59,7 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
 
 def _other_directories(data_dir: Path) -> list[Path]:
     """Return the directories that are named by an ID, without those that were moved aside."""
-    paths = sorted((data_dir / DIRECTORY).glob("[0-9a-f]" * 16))
-    return [path for path in paths if is_data_dir(path, Files())]
+    return [path for path in database_directories(data_dir) if is_data_dir(path, Files())]
 
 
 def _parse_members(text: str) -> dict[int, str]:

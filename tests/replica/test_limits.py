@@ -13,6 +13,7 @@ import apsw
 import pytest
 
 from raftsql.raft.fitness import Room
+from raftsql.replica.checkpoints.rules import Sample
 from raftsql.replica.condition import Condition
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace
@@ -21,6 +22,7 @@ from raftsql.storage import journal
 from raftsql_common.frames import StatementOptions, Timeouts
 from tests.raft.harness import Cluster
 from tests.support.running_replica import running
+from tests.support.waiting import until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 
@@ -142,3 +144,48 @@ def test_reports_room_to_raft(
     space.min_free_bytes = reserve * MIB
     space.refresh()
     assert node.room is room
+
+
+def set_wal_size(directory: Path, size: int) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "database.db-wal").open("wb") as file:
+        file.truncate(size)
+
+
+async def test_idle_databases_do_not_divide_the_hard_bound(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SimpleNamespace(total=10_000 * MIB, free=1_000 * MIB + 15 * journal.SEGMENT_BYTES)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    async with running(tmp_path) as node:
+        node.replica_loop.disk_space.shares = 16
+        monkeypatch.setattr(node.replica_loop.checkpoints, "tick", tick := Mock())
+        await until(lambda: tick.called)
+        sample, _ = tick.call_args.args
+        assert sample.bound_bytes == 500 * MIB
+
+
+@pytest.mark.parametrize("busy", [1, 2, 3, 8])
+def test_wals_at_the_hard_bound_can_all_be_checkpointed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, busy: int
+) -> None:
+    """Some of eight databases grow their WALs at the same rate. The others are idle."""
+    disk = SimpleNamespace(total=10_000 * MIB, free=1_000 * MIB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    directories = [tmp_path / "databases" / f"{number:016x}" for number in range(7)]
+    directories.insert(1, tmp_path)
+    for directory in directories:
+        set_wal_size(directory, 16 * MIB)
+    set_wal_size(tmp_path / "databases" / f"{0:016x}.corrupted", 500 * MIB)
+    space = DiskSpace(directories[0] / "database.db", Mock(), Mock())
+    space.node_directory = tmp_path
+
+    def is_within_bound(wal: int) -> bool:
+        for directory in directories[:busy]:
+            set_wal_size(directory, wal)
+        disk.free = 1_000 * MIB - busy * wal
+        space.refresh()
+        return wal <= Sample(wal_space_bytes=space.wal_space_bytes()).bound_bytes
+
+    assert is_within_bound(999 * MIB // (2 * busy + 1))
+    assert not is_within_bound(1_000 * MIB // (2 * busy))

@@ -85,14 +85,14 @@ class Simulation(CheckpointedNode):
             self.compaction: 0.02,
         }
         if rng.random() < 0.5:
-            self.room_bytes = 2 * BOUND_BYTES
+            self.space_bytes = 2 * BOUND_BYTES
             self.rates[self.long_transaction] = 0.01
 
     def run(self) -> None:
         self.activities = [self.writes()]
         if self.chance(0.6):  # Faults excuse or undo much of the WAL's growth.
             self.activities.append(self.faults())
-        elif self.room_bytes == 2 * BOUND_BYTES:
+        elif self.space_bytes == 2 * BOUND_BYTES:
             self.activities.append(self.scan())
         for _ in range(TICKS):
             self.activities += [new() for new, rate in self.rates.items() if self.chance(rate)]
@@ -208,7 +208,7 @@ class Simulation(CheckpointedNode):
     def scan(self) -> Activity:
         """Hold a read view as a verification, a backup or a snapshot does."""
         jobs = self.background_jobs
-        bound = rules.Sample(room_bytes=self.room_bytes).bound_bytes
+        bound = rules.Sample(wal_space_bytes=self.space_bytes).bound_bytes
         steps = self.rng.randint(1, TICKS)
         try:
             with (

@@ -84,7 +84,7 @@ class CheckpointedNode:
         self.machine = Machine(path, vfs)
         self.machine.run("CREATE TABLE t (n, pad); INSERT INTO t VALUES (0, NULL)")
         self.applied = 0
-        self.room_bytes = 1 << 40
+        self.space_bytes = 1 << 40
         self.readers = Readers(path)
         self.jobs = CheckpointJobs(path, lambda: self.machine, disk)
         self.background_jobs = BackgroundJobs()
@@ -122,7 +122,8 @@ class CheckpointedNode:
             file_bytes=wal_file_bytes(self.path),
             is_writing=bool(self.writer_thread.pending),
             in_transaction=self.machine.in_transaction,
-            room_bytes=self.room_bytes,
+            wal_space_bytes=self.space_bytes,
+            share_bytes=self.space_bytes,
         )
         self.checkpoints.tick(sample, self.now_ms)
         self.timeline.run(self.timeline.now + TICK_MS * MS, max_steps=100_000)

@@ -122,7 +122,7 @@ def test_only_the_hard_bound_ends_a_result_that_is_too_large_to_store(
     cursor = node.readers.read("SELECT n FROM t, json_each('[1, 2]')", page_rows=1).more
     node.end(first)
     if not has_room:
-        node.room_bytes = node.machine.wal_bytes
+        node.space_bytes = node.machine.wal_bytes
     for _ in range(20):
         node.step()
     with nullcontext() if has_room else pytest.raises(Rejected, match="no room"):
