@@ -119,7 +119,7 @@ METRICS: Final = (
     Spec("database_wal_size_bytes", GAUGE, "Size of SQLite's write-ahead log"),
     Spec("database_wal_restarts_total", COUNTER, "Number of checkpoints that restarted the WAL"),
     Spec("disk_free_bytes", GAUGE, "Free space on the disk of the data directory"),
-    Spec("disk_reserve_bytes", GAUGE, "Free space below which the node is too full for writes"),
+    Spec("disk_reserve_bytes", GAUGE, "Size of the disk reserve, which writes must leave free"),
     Spec("snapshots_created_total", COUNTER, "Number of snapshots created for other nodes"),
     Spec("snapshots_sent_total", COUNTER, "Number of snapshots delivered to other nodes"),
     Spec("snapshots_failed_total", COUNTER, "Number of snapshots that could not be delivered"),

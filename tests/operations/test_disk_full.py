@@ -139,7 +139,7 @@ def test_rejects_writes_when_disks_are_almost_full(small_disk: Path) -> None:
         )
         assert "min_free_bytes" in message
         connection.execute("BEGIN")
-        assert error_message(connection, insert) == message
+        assert "disk reserve" in error_message(connection, insert)
         connection.execute("DELETE FROM item")
         connection.execute("COMMIT")
         assert connection.execute("SELECT count(*) FROM item").fetchone() == (0,)

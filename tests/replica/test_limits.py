@@ -5,6 +5,7 @@ changes.
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -12,12 +13,14 @@ from unittest.mock import Mock
 import apsw
 import pytest
 
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.files.vacuum import vacuum
 from raftsql.raft.fitness import Room
 from raftsql.replica.checkpoints.rules import Sample
 from raftsql.replica.condition import Condition
 from raftsql.replica.files import disk_space
-from raftsql.replica.files.disk_space import DiskSpace
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
+from raftsql.sql.commands import Done, ErrorCode, Failed
 from raftsql.storage import journal
 from raftsql_common.frames import StatementOptions, Timeouts
 from tests.raft.harness import Cluster
@@ -189,3 +192,65 @@ def test_wals_at_the_hard_bound_can_all_be_checkpointed(
 
     assert is_within_bound(999 * MIB // (2 * busy + 1))
     assert not is_within_bound(1_000 * MIB // (2 * busy))
+
+
+@pytest.mark.parametrize(
+    ("free", "free_pages", "room"),
+    [
+        (150, 9, Room.LITTLE),
+        (150, 10, Room.ENOUGH),
+        (80, 5_000, Room.ENOUGH),
+        (79, 5_000, Room.LITTLE),
+        (39, 5_000, Room.NONE),
+    ],
+)
+def test_free_pages_count_as_up_to_half_of_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, free_pages: int, room: Room
+) -> None:
+    disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    follower = Cluster(1, 2, 3)[2]
+    space = DiskSpace(tmp_path / "db", follower, Condition(follower))
+    space.min_free_bytes = 160 * MIB
+    space.refresh(free_pages * MIB)
+    assert follower.room is room
+    assert space.reserve_bytes == 160 * MIB, "queries and restores can't use free pages"
+
+
+async def test_only_writes_that_fit_into_the_own_free_pages_succeed_on_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
+    insert = f"{ENDLESS} INSERT INTO t SELECT zeroblob({MIB}) FROM n LIMIT ?"
+    async with running(tmp_path / "own") as own, running(tmp_path / "other") as other:
+        path = own.replica_loop.stores.database
+        await own.write("CREATE TABLE t(a)")
+        await own.write(insert, 20)
+        await until(lambda: not wal_file_bytes(path))
+
+        def disk_usage(_: Path) -> SimpleNamespace:
+            used = path.stat().st_size + wal_file_bytes(path)
+            return SimpleNamespace(total=10_000 * MIB, free=179 * MIB - used)
+
+        monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+        for node in own, other:
+            node.replica_loop.disk_space.min_free_bytes = 160 * MIB
+            await until(node.database.disk_rejection)
+        assert isinstance(await own.attempt("DELETE FROM t", may_use_disk_reserve=True), Done)
+        await until(lambda: not own.database.disk_rejection())
+        await own.write(insert, 5)
+        failed = await own.attempt(insert, 16)
+        assert isinstance(failed, Failed)
+        assert failed.code == apsw.SQLITE_FULL
+        assert await own.rows("SELECT count(*) FROM t") == [[5]]
+        assert other.database.disk_rejection()
+
+
+async def test_free_pages_are_known_after_a_restart_and_gone_after_a_vacuum(tmp_path: Path) -> None:
+    async with running(tmp_path) as node:
+        await node.write(f"CREATE TABLE t AS SELECT zeroblob({MIB})")
+        await node.write("DROP TABLE t")
+    with closing(StateMachine.open(tmp_path / "database.db")) as machine:
+        assert machine.free_page_bytes >= MIB
+        assert vacuum(machine) is None
+        assert machine.free_page_bytes < MIB / 10
