@@ -120,6 +120,7 @@ METRICS: Final = (
     Spec("database_wal_restarts_total", COUNTER, "Number of checkpoints that restarted the WAL"),
     Spec("disk_free_bytes", GAUGE, "Free space on the disk of the data directory"),
     Spec("disk_reserve_bytes", GAUGE, "Size of the disk reserve, which writes must leave free"),
+    Spec("disk_full", GAUGE, "1 if this node leads, and rejects writes for lack of disk space"),
     Spec("snapshots_created_total", COUNTER, "Number of snapshots created for other nodes"),
     Spec("snapshots_sent_total", COUNTER, "Number of snapshots delivered to other nodes"),
     Spec("snapshots_failed_total", COUNTER, "Number of snapshots that could not be delivered"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -174,6 +175,20 @@ async def test_only_restart_after_a_failure_is_unplanned(tmp_path: Path) -> None
 
 def partial_copies(directory: Path) -> list[Path]:
     return [*directory.rglob("*.copy"), *directory.rglob("*.part")]
+
+
+async def test_full_disk_is_a_problem_but_the_node_stays_ready(tmp_path: Path) -> None:
+    async with running(tmp_path) as server:
+        await wait_until_leader(server)
+        with patch.object(shutil, "disk_usage", return_value=Mock(total=100 << 30, free=1 << 30)):
+            await until(server.database.disk_rejection)
+            status = server.status()
+            assert status.ready
+            assert "disk-full.md" in status.problems[0]
+            assert summarize("other", status).problem
+            assert "raftsql_disk_full 1.0" in server.metrics()
+        await until(lambda: not server.status().problems)
+        assert "raftsql_disk_full 0.0" in server.metrics()
 
 
 async def error_of_verification(server: NodeServer) -> str:
