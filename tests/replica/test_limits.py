@@ -254,3 +254,15 @@ async def test_free_pages_are_known_after_a_restart_and_gone_after_a_vacuum(tmp_
         assert machine.free_page_bytes >= MIB
         assert vacuum(machine) is None
         assert machine.free_page_bytes < MIB / 10
+
+
+@pytest.mark.parametrize(("free", "advice"), [(80, "Delete rows"), (79, "max_log_bytes")])
+def test_advises_to_delete_rows_only_if_that_can_help(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, advice: str
+) -> None:
+    disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    space = DiskSpace(tmp_path / "db", Mock(quorum_lacks_room=True), Mock())
+    space.min_free_bytes = 160 * MIB
+    space.refresh()
+    assert advice in space.problems()[0]
