@@ -80,7 +80,7 @@ def test_running_write_must_leave_the_reserve(
     node = Mock(quorum_lacks_room=False)
     space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = 160 * MIB
-    space.refresh()
+    space.refresh(free_page_bytes=0)
     check = space.watch()
     disk.free = free_now * MIB
     with (tmp_path / "db-wal").open("wb") as file:
@@ -117,7 +117,7 @@ def test_running_write_must_stay_within_its_databases_share(
     space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = 160 * MIB
     space.shares = 4
-    space.refresh()
+    space.refresh(free_page_bytes=0)
     check = space.watch()
     disk.free -= (wal + used_by_others) * MIB
     with (tmp_path / "db-wal").open("wb") as file:
@@ -145,7 +145,7 @@ def test_reports_room_to_raft(
     node = Cluster(1)[1]
     space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = reserve * MIB
-    space.refresh()
+    space.refresh(free_page_bytes=0)
     assert node.room is room
 
 
@@ -187,7 +187,7 @@ def test_wals_at_the_hard_bound_can_all_be_checkpointed(
         for directory in directories[:busy]:
             set_wal_size(directory, wal)
         disk.free = 1_000 * MIB - busy * wal
-        space.refresh()
+        space.refresh(free_page_bytes=0)
         return wal <= Sample(wal_space_bytes=space.wal_space_bytes()).bound_bytes
 
     assert is_within_bound(999 * MIB // (2 * busy + 1))
@@ -264,5 +264,5 @@ def test_advises_to_delete_rows_only_if_that_can_help(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     space = DiskSpace(tmp_path / "db", Mock(quorum_lacks_room=True), Mock())
     space.min_free_bytes = 160 * MIB
-    space.refresh()
+    space.refresh(free_page_bytes=0)
     assert advice in space.problems()[0]

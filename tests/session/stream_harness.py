@@ -49,7 +49,7 @@ class FakeReplicaLoop:
         self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
         self.disk_space = DiskSpace(path, self.node, self.replica.condition)
-        self.disk_space.refresh()
+        self.disk_space.refresh(free_page_bytes=0)
 
     def __getattr__(self, name: str) -> Any:
         return Mock(name=name)  # `Database` passes the other parts on, but a stream uses none.
