@@ -90,7 +90,7 @@ def measure_large(runner: Runner, shrink: int) -> None:
         cell = Cell(f"large-{name}", LOOPBACK, RAFTSQL, runner.run, system.client.library, "MB/s")
         with recording_failure(cell):
             term = _highest(cluster, "term")
-            with timed_writes(system.connect(cluster.endpoint()), cell):
+            with _timed_writes(system.connect(cluster.endpoint()), cell):
                 started = time.monotonic()
                 operation()
                 cell.values.append(round(megabytes / (time.monotonic() - started), 1))
@@ -127,7 +127,7 @@ def measure_large(runner: Runner, shrink: int) -> None:
 
 
 @contextmanager
-def timed_writes(client: Client, cell: Cell) -> Iterator[None]:
+def _timed_writes(client: Client, cell: Cell) -> Iterator[None]:
     """Insert one row after another in a thread, and store the latencies and failures in a cell."""
     latencies: list[float] = []
     done = threading.Event()
