@@ -303,7 +303,10 @@ def test_rejects_removal_that_would_lose_quorum(
         ),
         "the killed node to become unresponsive",
     )
-    assert "remaining voters" in run_admin("remove", str(healthy), "--yes", url=first.url)[1]
+    refusal = run_admin("remove", str(healthy), "--yes", url=first.url)[1]
+    assert "remaining voters" in refusal
+    assert [node for node in (first, second, third) if node.address in refusal] == [third]
+    assert "majority" not in refusal, "a majority is up"
     assert run_admin("remove", str(down), "--yes", url=first.url)[0] == 0
     write(first.url, "CREATE TABLE t (x)")
 

@@ -29,7 +29,7 @@ from raftsql.cluster.leader_proxy import (
 )
 from raftsql.net.calls import CALL, Context
 from raftsql.net.messages import to_message
-from raftsql.raft.membership import Change, DemoteMember, MemberChange, PromoteMember, RemoveMember
+from raftsql.raft.membership import DemoteMember, MemberChange, PromoteMember, RemoveMember
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.database import MAX_HAND_OVER_SECONDS, Database, RequestError, TransferFailed
 from raftsql.session.activity import ActivityMonitor, State
@@ -376,13 +376,26 @@ class AdminService(LeaderService):
             yield admin_pb2.RestoreProgress(problems=[str(error)])
             raise
 
-    async def _change(self, change: Change) -> None:
+    async def _change(self, change: MemberChange) -> None:
         try:
             await self.running.group.change_membership(change)
         except RequestError as error:
             if error.is_transient:
-                raise RetryLater(str(error)) from error
+                raise RetryLater(". ".join([str(error), *self._advice_for(change)])) from error
             raise
+
+    def _advice_for(self, change: MemberChange) -> list[str]:
+        """Return a sentence for each node that would vote after a change, but seems to be down."""
+        group = self.running.group
+        voters = {*group.membership.voters} - {change.node}
+        if isinstance(change, PromoteMember):
+            voters.add(change.node)
+        down = voters & group.silent_peers(election_timeouts=1)
+        return [
+            f"Node {node} at {member.address} is not responding: start or remove it first"
+            for node, member in group.membership.members.items()
+            if node in down
+        ]
 
     def _members(self) -> admin_pb2.MembersResponse:
         return to_message(admin_pb2.MembersResponse, {"members": self._describe().members})
