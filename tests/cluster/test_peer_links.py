@@ -138,6 +138,40 @@ async def test_reports_process_exit_after_every_refusal() -> None:
     await links.close()
 
 
+def reasons(node: Node) -> list[str]:
+    """Return what a node would log about the streams that it could not open."""
+    return [str(event[2]) for event in node.events if event[0] == "rejected"]
+
+
+async def test_reports_address_of_unreachable_peer_once_per_outage() -> None:
+    one, two = pair()
+    links = one.links()
+
+    async def check_outage() -> None:
+        await one.until(lambda: one.events.count(("process ended", 2)) >= 3)
+        (reason,) = reasons(one)
+        assert two.me.address in reason
+
+    await check_outage()  # The peer has never been reached.
+    await two.start()
+    await connected(links, two)
+    one.events.clear()
+    await two.stop()
+    await check_outage()
+    await links.close()
+
+
+async def test_reports_address_of_frozen_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_links, "HANDSHAKE_SECONDS", 0.05)
+    monkeypatch.setattr(peer_links, "QUIET_SECONDS", 0.05)
+    one, two = pair()
+    with socket.create_server(host_and_port(two.me.address)):
+        links = one.links()
+        await one.until_event("rejected", 2)
+        await links.close()
+    assert two.me.address in reasons(one)[0]
+
+
 @pytest.mark.parametrize("iterations", range(4))
 async def test_close_finishes_when_racing_with_reconnect(
     iterations: int, monkeypatch: pytest.MonkeyPatch
