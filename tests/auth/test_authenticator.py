@@ -128,6 +128,11 @@ async def test_always_required_rejects_clients_before_first_user(
         env.authenticator.check_role(None, Role.NONE)
 
 
+async def test_empty_password_is_reported_as_missing(env: AuthEnv) -> None:
+    with pytest.raises(AuthError, match="missing password"):
+        await env.authenticator.identify("ann:", LOCAL_PEER)
+
+
 async def test_password_and_token_identify_same_caller(env: AuthEnv) -> None:
     caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
     assert caller is not None

@@ -108,6 +108,23 @@ def test_wrong_password_is_tried_once(secured: Secured) -> None:
     assert secured.audit().read_text().count('"rejected') == before + 1
 
 
+@pytest.mark.parametrize("command", [["-c", "SELECT 1"], ["status"], ["members"], ["user", "list"]])
+def test_reports_missing_password(secured: Secured, command: list[str]) -> None:
+    done = raftsql(*command, "--url", secured.url(secured.port, "root", ""), stdin="")
+    assert done.returncode == 1
+    assert "missing password" in done.stderr
+
+
+@pytest.mark.parametrize("command", [["-c", "SELECT 1"], ["status"]])
+def test_shell_and_commands_use_same_exit_codes(secured: Secured, command: list[str]) -> None:
+    expected = {
+        secured.url(secured.port): 1,
+        secured.url(secured.port, "stranger", "a guess"): 1,
+        f"raftsql://127.0.0.1:{secured.port}/?sslrootcert=/nowhere": 2,
+    }
+    assert {url: raftsql(*command, "--url", url).returncode for url in expected} == expected
+
+
 def test_error_names_missing_ca_file() -> None:
     with pytest.raises(InterfaceError, match="/nowhere"):
         AdminClient(parse("raftsql://127.0.0.1:1/?sslrootcert=/nowhere")).call("List")
