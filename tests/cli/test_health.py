@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.cli.health import Status, summarize
+from raftsql.cli.health import Status, check_databases, summarize
 from raftsql_proto import admin_pb2
 from raftsql_shell.messages import to_dict
 
@@ -43,6 +43,24 @@ def test_silent_voter_uses_up_fault_tolerance() -> None:
     assert verdict == "degraded: 2 of 3 voters working, no fault tolerance"
     assert problem.startswith("node 3 ")
     assert "15 min" in problem
+
+
+@pytest.mark.parametrize(
+    ("voters", "last_contact_ms", "expected"),
+    [([1, 2, 3], 9_000, "degraded"), ([1, 2, 3], 50, "healthy"), ([1, 2], 9_000, "healthy")],
+    ids=["dead voter", "voter that only the leader reaches", "dead learner"],
+)
+def test_database_is_degraded_while_a_voter_is_down(
+    voters: list[int], last_contact_ms: int, expected: str
+) -> None:
+    statuses = three_nodes()
+    del statuses[3]
+    statuses[1]["members"][2] |= {"voter": 3 in voters, "last_contact_ms": last_contact_ms}
+    summary = health(statuses)
+    for status in statuses.values():
+        status["databases"] = [to_dict(admin_pb2.DatabaseSummary(leader=2, voters=voters))]
+    assert [database.health for database in check_databases(statuses[1], statuses)] == [expected]
+    assert health(statuses) == summary, "the node is reported once, with the fault tolerance"
 
 
 def test_member_that_only_the_leader_reaches_counts_as_working() -> None:
