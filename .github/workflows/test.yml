@@ -37,6 +37,18 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y age
       - run: make test-full PYTHON=${{ matrix.python }}
 
+  # The tests that mount a file system, create network namespaces or switch users need root.
+  root:
+    name: As root
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: sudo apt-get update && sudo apt-get install -y nftables
+      - run: make .venv/.stamp PYTHON=3.13
+      - run: sudo env "PATH=$PATH" make test-full
+
   # The backend overrides private methods of Django, and constraints.txt has the oldest release.
   django:
     name: Newest Django
