@@ -23,15 +23,15 @@ from raftsql.engine.files.checksum import Checksum, TableChecksum
 from raftsql.replica.database import Report
 from raftsql_common.backup_label import Origin
 from tests.support.admin_cluster import query_file
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import RunningReplica, running
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def solo(tmp_path: Path) -> AsyncIterator[SingleNode]:
-    async with SingleNode(tmp_path / "data") as solo:
+async def solo(tmp_path: Path) -> AsyncIterator[RunningReplica]:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         await solo.sql(
             "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n "
@@ -40,15 +40,15 @@ async def solo(tmp_path: Path) -> AsyncIterator[SingleNode]:
         yield solo
 
 
-def copies(solo: SingleNode) -> list[Path]:
+def copies(solo: RunningReplica) -> list[Path]:
     return list(solo.replica_loop.stores.datadir.directory.glob("backup-*"))
 
 
-async def until_copies_removed(solo: SingleNode) -> None:
+async def until_copies_removed(solo: RunningReplica) -> None:
     await until(lambda: not copies(solo))
 
 
-async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: Path) -> None:
+async def test_streams_file_followed_by_its_digest(solo: RunningReplica, tmp_path: Path) -> None:
     parts = [part async for part in Backups(solo.database).stream(Origin(), stale=False)]
     content = b"".join(part.data for part in parts)
     digest = blake3()
@@ -64,7 +64,7 @@ async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: P
     await until_copies_removed(solo)
 
 
-async def test_abandoned_backup_releases_its_resources(solo: SingleNode) -> None:
+async def test_abandoned_backup_releases_its_resources(solo: RunningReplica) -> None:
     backups = Backups(solo.database)
     stream = backups.stream(Origin(), stale=True)
     assert await anext(stream)
@@ -75,7 +75,7 @@ async def test_abandoned_backup_releases_its_resources(solo: SingleNode) -> None
 
 
 async def test_replacing_database_cancels_backup(
-    solo: SingleNode, monkeypatch: pytest.MonkeyPatch
+    solo: RunningReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_service, "PROGRESS_SECONDS", 0.01)
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
@@ -93,7 +93,7 @@ async def _drain(stream: Any) -> None:
         pass
 
 
-async def test_limits_concurrent_backups(solo: SingleNode) -> None:
+async def test_limits_concurrent_backups(solo: RunningReplica) -> None:
     backups = Backups(solo.database)
     streams = [backups.stream(Origin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)]
     for stream in streams:
@@ -106,7 +106,7 @@ async def test_limits_concurrent_backups(solo: SingleNode) -> None:
 
 
 async def test_cancels_backups_that_are_not_read(
-    solo: SingleNode, monkeypatch: pytest.MonkeyPatch
+    solo: RunningReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_service, "STALL_SECONDS", 0.01)
     backups = Backups(solo.database)
@@ -121,7 +121,7 @@ async def test_cancels_backups_that_are_not_read(
     await until_copies_removed(solo)
 
 
-async def test_removes_leftover_copies_at_startup(solo: SingleNode) -> None:
+async def test_removes_leftover_copies_at_startup(solo: RunningReplica) -> None:
     leftover = solo.replica_loop.stores.datadir.directory / "backup-7.copy"
     leftover.write_bytes(b"half a copy")
     Backups(solo.database)

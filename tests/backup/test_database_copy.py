@@ -13,12 +13,12 @@ from raftsql.engine.files.snapshot import Disk
 from raftsql.replica.files import file_store
 from raftsql.replica.files.background_jobs import JobCancelled
 from tests.support.admin_cluster import query_file
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import running
 from tests.support.snapshots import validate_snapshot
 
 
 async def test_copy_reflects_applied_index_at_start(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as node:
+    async with running(tmp_path / "data", maintenance=False) as node:
         await node.sql("CREATE TABLE t(a)")
         target = tmp_path / "copy"
         meta = await asyncio.to_thread(node.replica_loop.installer.copy_database, target)
@@ -44,7 +44,7 @@ async def test_failed_background_sync_discards_copy(
 ) -> None:
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 1)
     monkeypatch.setattr(file_store, "SYNC_BYTES", sync_bytes)
-    async with SingleNode(tmp_path / "data") as node:
+    async with running(tmp_path / "data", maintenance=False) as node:
         node.replica_loop.installer.disk = FailingInBackground()
         with pytest.raises(OSError, match="lost a write"):
             node.replica_loop.installer.copy_database(tmp_path / "copy")
@@ -52,7 +52,7 @@ async def test_failed_background_sync_discards_copy(
 
 
 async def test_rejects_copy_while_database_is_being_replaced(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as node:
+    async with running(tmp_path / "data", maintenance=False) as node:
         target = tmp_path / "copy"
         node.replica_loop.installer.jobs.close()
         with pytest.raises(JobCancelled):
@@ -65,7 +65,7 @@ async def test_shutdown_cancels_copy(tmp_path: Path, monkeypatch: pytest.MonkeyP
     """If shutdown didn't cancel the copy, the copying thread would keep the process alive."""
     started = threading.Event()
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
-    async with SingleNode(tmp_path / "data") as node:
+    async with running(tmp_path / "data", maintenance=False) as node:
         copy, target = node.replica_loop.installer.copy_database, tmp_path / "data" / "copy"
         copying = asyncio.create_task(asyncio.to_thread(copy, target, lambda _: started.set()))
         await asyncio.to_thread(started.wait)

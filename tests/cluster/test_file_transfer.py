@@ -29,10 +29,10 @@ from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from tests.support.fake_nodes import DIALER, serving_nodes
 from tests.support.ports import free_ports
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import CLUSTER_ID, RunningReplica, running
 
 
-def me(node: int, *, cluster: int = 1, address: str = "h:1") -> NodeInfo:
+def me(node: int, *, cluster: int = CLUSTER_ID, address: str = "h:1") -> NodeInfo:
     return NodeInfo(
         cluster=cluster,
         node=node,
@@ -68,22 +68,24 @@ async def served(database: Database, node: int = 1) -> AsyncIterator[tuple[FileT
 
 
 @pytest.fixture
-async def pair(tmp_path: Path) -> AsyncIterator[tuple[SingleNode, SingleNode, str]]:
+async def pair(tmp_path: Path) -> AsyncIterator[tuple[RunningReplica, RunningReplica, str]]:
     async with (
-        SingleNode(tmp_path / "one") as one,
-        SingleNode(tmp_path / "two") as two,
+        running(tmp_path / "one", maintenance=False) as one,
+        running(tmp_path / "two", maintenance=False) as two,
         served(one.database) as (_, address),
     ):
         yield one, two, address
 
 
-def held(solo: SingleNode, tmp_path: Path, size: int = 3_000_000) -> Restore:
+def held(solo: RunningReplica, tmp_path: Path, size: int = 3_000_000) -> Restore:
     path = tmp_path / "file"
     path.write_bytes((bytes(range(251)) * (size // 251 + 1))[:size])
     return solo.upload(path)
 
 
-async def test_fetches_whole_file(pair: tuple[SingleNode, SingleNode, str], tmp_path: Path) -> None:
+async def test_fetches_whole_file(
+    pair: tuple[RunningReplica, RunningReplica, str], tmp_path: Path
+) -> None:
     one, two, address = pair
     restore = held(one, tmp_path)
     await FileTransfer(me(2), two.database).fetch_from(1, address, restore)
@@ -93,7 +95,9 @@ async def test_fetches_whole_file(pair: tuple[SingleNode, SingleNode, str], tmp_
 
 
 async def test_resumes_partial_transfer(
-    pair: tuple[SingleNode, SingleNode, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[RunningReplica, RunningReplica, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     one, two, address = pair
     restore = held(one, tmp_path)
@@ -115,7 +119,7 @@ async def test_resumes_partial_transfer(
 
 @pytest.mark.parametrize("same", [True, False])
 async def test_resumes_with_disk_space_for_only_one_file(
-    pair: tuple[SingleNode, SingleNode, str],
+    pair: tuple[RunningReplica, RunningReplica, str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     same: bool,
@@ -141,14 +145,16 @@ async def test_resumes_with_disk_space_for_only_one_file(
     assert file_store.held(restore) is not None
 
 
-async def test_fetch_of_missing_file_fails(pair: tuple[SingleNode, SingleNode, str]) -> None:
+async def test_fetch_of_missing_file_fails(
+    pair: tuple[RunningReplica, RunningReplica, str],
+) -> None:
     _, two, address = pair
     with pytest.raises(FileMissing, match="does not have the file"):
         await FileTransfer(me(2), two.database).fetch_from(1, address, Restore(b"x" * 32, 10))
 
 
 async def test_rejects_node_of_another_cluster(
-    pair: tuple[SingleNode, SingleNode, str], tmp_path: Path
+    pair: tuple[RunningReplica, RunningReplica, str], tmp_path: Path
 ) -> None:
     one, two, address = pair
     restore = held(one, tmp_path, 100)
@@ -161,7 +167,7 @@ async def test_rejects_node_of_another_cluster(
 
 
 async def test_stopped_node_is_unreachable(
-    pair: tuple[SingleNode, SingleNode, str], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[RunningReplica, RunningReplica, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, two, _ = pair
     monkeypatch.setattr(net_file_transfer, "MAX_FETCH_FAILURES", 1)
@@ -177,11 +183,11 @@ async def test_stopped_node_is_unreachable(
 
 
 async def test_removed_node_has_no_repair_status(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         assert await FileTransfer(me(1), solo.database).repair_status(7) is None
 
 
-async def test_transfers_checksum(pair: tuple[SingleNode, SingleNode, str]) -> None:
+async def test_transfers_checksum(pair: tuple[RunningReplica, RunningReplica, str]) -> None:
     one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
     index, _ = await one.propose(CommandKind.VERIFY, b"")
@@ -196,7 +202,7 @@ async def test_transfers_checksum(pair: tuple[SingleNode, SingleNode, str]) -> N
 
 
 async def test_fetches_snapshot_only_if_it_includes_requested_index(
-    pair: tuple[SingleNode, SingleNode, str],
+    pair: tuple[RunningReplica, RunningReplica, str],
 ) -> None:
     one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
@@ -211,7 +217,7 @@ async def test_fetches_snapshot_only_if_it_includes_requested_index(
 
 @pytest.mark.slow
 async def test_chunk_timeout_does_not_limit_snapshot_creation(
-    pair: tuple[SingleNode, SingleNode, str], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[RunningReplica, RunningReplica, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two, address = pair
 
@@ -229,7 +235,7 @@ async def test_chunk_timeout_does_not_limit_snapshot_creation(
 
 @pytest.mark.slow
 async def test_creates_one_snapshot_at_a_time_after_caller_cancels(
-    pair: tuple[SingleNode, SingleNode, str], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[RunningReplica, RunningReplica, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, two, address = pair
     copying, resume = threading.Event(), threading.Event()
@@ -257,8 +263,8 @@ async def test_creates_one_snapshot_at_a_time_after_caller_cancels(
 
 
 async def test_removes_leftover_snapshot_at_startup(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         abandoned = solo.replica_loop.installer.snapshots.place("copy")
         abandoned.touch()
-    async with SingleNode(tmp_path / "data"):
+    async with running(tmp_path / "data", maintenance=False):
         assert not abandoned.exists()

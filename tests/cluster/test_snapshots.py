@@ -29,7 +29,7 @@ from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from tests.cluster.test_file_transfer import me, served
 from tests.support.admin_cluster import query_file
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import CLUSTER_ID, RunningReplica, Transport, running
 from tests.support.waiting import until
 
 
@@ -37,7 +37,7 @@ from tests.support.waiting import until
 class LeaderAndFollower:
     """A leader with a database and a new, empty node, connected in both directions."""
 
-    leader: SingleNode
+    leader: RunningReplica
     follower: ReplicaLoop
     sender: FileTransfer
     receiver: FileTransfer
@@ -76,12 +76,14 @@ class LeaderAndFollower:
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LeaderAndFollower]:
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 0.0)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(SingleNode(tmp_path / "leader"))
+        leader = await stack.enter_async_context(running(tmp_path / "leader", maintenance=False))
         await leader.sql("CREATE TABLE t(v)")
         await leader.sql("INSERT INTO t VALUES (41)")
         files = Files()
-        datadir = DataDir.create(tmp_path / "late", files, Identity(1, 2, "2"))
-        follower = ReplicaLoop(Config(node=2, cluster=1), open_stores(datadir, files), leader)
+        datadir = DataDir.create(tmp_path / "late", files, Identity(CLUSTER_ID, 2, "2"))
+        follower = ReplicaLoop(
+            Config(node=2, cluster=CLUSTER_ID), open_stores(datadir, files), Transport()
+        )
         follower.start()
         stack.push_async_callback(follower.close)
         sender, leader_address = await stack.enter_async_context(served(leader.database))

@@ -26,7 +26,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from tests.support.replica_harness import RecordingReply
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import running
 
 ROWS = 40_000
 LONG = (
@@ -118,7 +118,7 @@ async def turns_until(happened: Callable[[], bool]) -> int:
 
 
 async def test_long_write_does_not_block_event_loop(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         result, turns = await turns_of(asyncio.ensure_future(solo.sql(LONG)))
         assert result == Done(ROWS, ROWS)
@@ -129,7 +129,7 @@ async def test_long_write_does_not_block_event_loop(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         writer = solo.replica_loop.replica.scheduler
         transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
@@ -150,13 +150,13 @@ async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path:
         assert (result.changes, result.last_insert_rowid) == (ROWS + 2, 2 * ROWS + 3)
         assert turns > TURNS
         transaction.rollback()
-        assert await solo.rows("SELECT count(*) FROM t") == [[0]]
+        assert await solo.current_rows("SELECT count(*) FROM t") == [[0]]
 
 
 async def test_batch_in_transaction_runs_once_without_blocking(
     tmp_path: Path,
 ) -> None:
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
@@ -183,11 +183,11 @@ async def test_batch_in_transaction_runs_once_without_blocking(
         assert turns > TURNS
         assert connection.total_changes() - before == 4 * ROWS, "a statement was executed twice"
         transaction.rollback()
-        assert await solo.rows("SELECT count(*) FROM t") == [[0]]
+        assert await solo.current_rows("SELECT count(*) FROM t") == [[0]]
 
 
 async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
@@ -210,7 +210,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
     tmp_path: Path,
 ) -> None:
     """A read that runs on the writer connection, inside a transaction, can be canceled."""
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
         )
@@ -230,7 +230,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
 async def test_failed_request_rolls_back_only_its_own_statements(
     tmp_path: Path,
 ) -> None:
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a CHECK (a IS NOT 'bad'))")
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
@@ -251,7 +251,7 @@ async def test_failed_request_rolls_back_only_its_own_statements(
 
 
 async def test_writes_after_verify_entry_are_applied(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         together = [
             solo.propose(CommandKind.VERIFY, b"test"),
@@ -290,7 +290,7 @@ async def test_deep_expression_from_planner_does_not_overflow_stack(
     """SQLite copies the alias for each use, and then links all 360,000 terms into one chain."""
     terms, uses = (" AND ".join([term] * 300) for term in ("1", "x"))
     query = f"SELECT ({terms}) AND ({terms}) AS x FROM t {clause} ({uses}) AND ({uses})"
-    async with SingleNode(tmp_path) as solo:
+    async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         assert (await solo.sql(f"INSERT INTO t {query}")).error_code is ErrorCode.SQL
         assert await solo.sql("INSERT INTO t VALUES (1)") == Done(1, 1)

@@ -13,7 +13,9 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import Database
 from raftsql.replica.files.compaction import LogLimits
+from raftsql.replica.files.install import FetchedSnapshot, FileMissing
 from raftsql.replica.files.stores import Stores, bootstrap_cluster, open_stores
+from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.transport import Release
@@ -23,6 +25,7 @@ from raftsql.sql.commands import (
     Done,
     ErrorCode,
     Failed,
+    Restore,
     Statement,
     decode_result,
     encode,
@@ -31,6 +34,8 @@ from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
 from raftsql_common.frames import StatementOptions, decode_rows
 from tests.support.waiting import until
+
+CLUSTER_ID = 7
 
 TIMEOUT_SECONDS = 20.0
 
@@ -61,13 +66,20 @@ class FutureResponder:
 
 
 class Transport:
-    """A transport for a cluster without peers."""
+    """A transport that reaches no peer."""
 
     def __init__(self) -> None:
         self.releases: dict[int, Release] = {}
+        self.files = self
 
     def send(self, messages: Any) -> None:
-        assert not messages, "a single node must not send messages"
+        pass
+
+    def send_snapshot(self, peer: int) -> None:
+        pass
+
+    async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
+        raise FileMissing("no peer has the file")
 
     def role_changed(self, change: Any) -> None:
         pass
@@ -91,12 +103,34 @@ class RunningReplica:
 
     async def attempt(self, sql: str, *parameters: Any, **fields: Any) -> Done | Failed:
         """Execute a write that may fail, and return its result."""
-        reply = FutureResponder()
-        body = encode(Statement(sql, list(parameters)))
-        self.replica_loop.replica.write(Write(CommandKind.WRITE, body, reply, **fields))
-        self.replica_loop.wake()
-        result: Done | Failed = await asyncio.wait_for(reply.future, TIMEOUT_SECONDS)
+        fields.setdefault("statement", None)  # Only the writer thread decodes a body.
+        result: Done | Failed = await self.sql(sql, *parameters, **fields)
         return result
+
+    async def sql(self, sql: str, *parameters: Any, **fields: Any) -> Any:
+        """Like `attempt`, but let a simple statement run on the event loop, as a client's does."""
+        statement = Statement(sql, list(parameters) or None)
+        fields.setdefault("statement", statement)
+        kind = CommandKind.VACUUM if sql == "VACUUM" else CommandKind.WRITE
+        _, result = await self.propose(kind, encode(statement), **fields)
+        return result
+
+    async def propose(self, kind: CommandKind, body: bytes, **fields: Any) -> tuple[int, Any]:
+        """Wait until a command is applied, and return its log index and its result."""
+        reply = FutureReply()
+        self.replica_loop.replica.write(Write(kind, body, reply, **fields))
+        self.replica_loop.wake()
+        index, payload = await asyncio.wait_for(reply.future, TIMEOUT_SECONDS)
+        return index, decode_result(payload)
+
+    def upload(self, path: Path) -> Restore:
+        """Add a file to the node's file store, as a client's upload would."""
+        upload = self.replica_loop.installer.file_store.begin("test")
+        upload.write(path.read_bytes())
+        return upload.finish()
+
+    async def restore(self, restore: Restore, **fields: Any) -> tuple[int, Any]:
+        return await self.propose(CommandKind.RESTORE, encode(restore), **fields)
 
     def ask(self, sql: str, **fields: Any) -> tuple[Read, asyncio.Future[Any]]:
         """Start a read. Return the read and a future for its result."""
@@ -119,6 +153,10 @@ class RunningReplica:
         """Run a query, and return the rows of its first page."""
         return decode_rows((await self.page(sql, **fields)).rows)
 
+    async def current_rows(self, sql: str) -> list[Any]:
+        """Like `rows`, but first wait until every committed entry is applied."""
+        return await self.rows(sql, options=StatementOptions(consistency=Consistency.LINEARIZABLE))
+
     async def until_leads(self) -> None:
         """Wait until the node is the leader and has applied its first entry."""
         replica_loop = self.replica_loop
@@ -130,22 +168,24 @@ def opened(directory: Path) -> Stores:
     files = Files()
     if is_data_dir(directory, files):
         return open_stores(DataDir.open(directory, files), files)
-    stores = open_stores(DataDir.create(directory, files, Identity(7, 1, "d1")), files)
+    stores = open_stores(DataDir.create(directory, files, Identity(CLUSTER_ID, 1, "d1")), files)
     bootstrap_cluster(stores, Membership({1: Member("n1:1", "d1")}))
     return stores
 
 
 @asynccontextmanager
 async def running(
-    directory: Path, limits: LogLimits | None = None
+    directory: Path, limits: LogLimits | None = None, *, maintenance: bool = True
 ) -> AsyncIterator[RunningReplica]:
     """Start a single-node cluster, and wait until the node is the leader.
 
-    Stop the node when the block exits.
+    Stop the node when the block exits. Without `maintenance`, only the test writes to the log.
     """
-    replica_loop = ReplicaLoop(Config(node=1, cluster=7), opened(directory), Transport())
+    replica_loop = ReplicaLoop(Config(node=1, cluster=CLUSTER_ID), opened(directory), Transport())
     replica_loop.log_compaction.limits = limits or LogLimits()
     replica_loop.start()
+    if not maintenance:
+        replica_loop.maintenance.cancel()
     single_node = RunningReplica(replica_loop)
     try:
         await single_node.until_leads()

@@ -41,7 +41,7 @@ from raftsql_proto.users_pb2 import (
 )
 from raftsql_shell.messages import to_dict
 from tests.support.fake_nodes import DIALER
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import RunningReplica, running
 from tests.support.snapshots import take_backup
 
 pytestmark = pytest.mark.slow
@@ -58,8 +58,8 @@ CONTEXT: Any = LocalContext()
 class UsersNode:
     """A single-node cluster with an authenticator and a Users service."""
 
-    def __init__(self, directory: Path) -> None:
-        self.solo = SingleNode(directory)
+    def __init__(self, solo: RunningReplica) -> None:
+        self.solo = solo
         self.authenticator = Authenticator(Audit())
         self.authenticator.attach(lambda: self.solo.replica_loop.machine.access)
         self.users = UsersService(self.authenticator)
@@ -82,8 +82,8 @@ class UsersNode:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[UsersNode]:
-    node = UsersNode(tmp_path / "data")
-    async with node.solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
+        node = UsersNode(solo)
         node.users.attach(node.solo.database, DIALER, "127.0.0.1:1")
         yield node
         node.authenticator.close()
@@ -262,16 +262,16 @@ async def test_batched_writes_are_authorized_per_user(node: UsersNode) -> None:
 
 
 async def test_users_survive_restart_and_are_excluded_from_backup(tmp_path: Path) -> None:
-    node = UsersNode(tmp_path / "data")
-    async with node.solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
+        node = UsersNode(solo)
         node.users.attach(node.solo.database, DIALER, "127.0.0.1:1")
         await add_users(node)
         before = node.authenticator.access()
         database = node.solo.replica_loop.stores.database
         take_backup(database, tmp_path / "copy.db", Disk())
         node.authenticator.close()
-    restarted = UsersNode(tmp_path / "data")
-    async with restarted.solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
+        restarted = UsersNode(solo)
         assert restarted.authenticator.access() == before
         assert isinstance(await restarted.sql("INSERT INTO others VALUES (1)", 2), Failed)
         restarted.authenticator.close()
@@ -328,7 +328,7 @@ async def test_own_password_change_waits_for_open_transaction(
 async def test_accepts_only_names_of_tables_and_views(
     tmp_path: Path, name: str, error: str | None
 ) -> None:
-    async with SingleNode(tmp_path / "node") as solo:
+    async with running(tmp_path / "node", maintenance=False) as solo:
         for sql in (
             "CREATE TABLE Orders(what)",
             "CREATE VIEW sold AS SELECT what FROM Orders",

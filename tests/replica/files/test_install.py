@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -30,7 +31,7 @@ from raftsql.sql.commands import (
     encode_command,
 )
 from tests.support.engine import logged_write
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import RunningReplica, running
 from tests.support.snapshots import digest, take_snapshot
 from tests.support.waiting import until
 
@@ -51,7 +52,17 @@ def named(path: Path) -> Restore:
     return Restore(digest(path), path.stat().st_size)
 
 
-async def filled(solo: SingleNode) -> None:
+def provide_from_peer(solo: RunningReplica, path: Path) -> AsyncMock:
+    """Give the node this file when it asks its peers for one. Return the mock of `fetch`."""
+
+    def download(*_: object) -> None:
+        solo.upload(path)
+
+    fetch = solo.replica_loop.transport.files.fetch = AsyncMock(side_effect=download)
+    return fetch
+
+
+async def filled(solo: RunningReplica) -> None:
     await solo.sql("CREATE TABLE t(a)")
     await solo.sql("INSERT INTO t VALUES ('old')")
 
@@ -59,7 +70,7 @@ async def filled(solo: SingleNode) -> None:
 async def test_checksum_reflects_state_at_verify_entry(
     tmp_path: Path,
 ) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         first, _ = await solo.propose(CommandKind.VERIFY, b"")
         await solo.sql("INSERT INTO t VALUES ('later')")
@@ -71,7 +82,7 @@ async def test_checksum_reflects_state_at_verify_entry(
 
 
 async def test_each_verify_in_batch_gets_own_checksum(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         results = await asyncio.gather(
             solo.propose(CommandKind.VERIFY, b""),
@@ -86,7 +97,7 @@ async def test_each_verify_in_batch_gets_own_checksum(tmp_path: Path) -> None:
 
 
 async def test_keeps_only_latest_checksums(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         indexes = []
         for _ in range(9):
@@ -101,7 +112,7 @@ async def test_keeps_only_latest_checksums(tmp_path: Path) -> None:
 async def test_writes_after_restore_apply_to_restored_database(
     tmp_path: Path, restore_file: Path
 ) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         restore = solo.upload(restore_file)
         await asyncio.gather(
@@ -109,48 +120,49 @@ async def test_writes_after_restore_apply_to_restored_database(
             solo.restore(restore),
             solo.sql("INSERT INTO t VALUES ('after')"),
         )
-        assert await solo.rows("SELECT a FROM t") == [["given"], ["after"]]
+        assert await solo.current_rows("SELECT a FROM t") == [["given"], ["after"]]
 
 
 async def test_missing_restore_file_is_fetched(tmp_path: Path, restore_file: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         restore = named(restore_file)
-        solo.fetch_result = restore_file
+        fetch = provide_from_peer(solo, restore_file)
         index, result = await solo.restore(restore)
         assert result == Done(-1, 0)
-        assert solo.fetch_count == 1
+        fetch.assert_awaited_once()
         assert solo.replica_loop.machine.applied.index == index
-        assert await solo.rows("SELECT a FROM t") == [["given"]]
+        assert await solo.current_rows("SELECT a FROM t") == [["given"]]
 
 
 async def test_corrupted_restore_file_is_fetched_again(tmp_path: Path, restore_file: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         restore = solo.upload(restore_file)
         held = solo.replica_loop.installer.file_store.held(restore)
         assert held is not None
         held.write_bytes(bytes(restore.size_bytes))
-        solo.fetch_result = restore_file
+        fetch = provide_from_peer(solo, restore_file)
         await solo.restore(restore)
-        assert solo.fetch_count == 1
-        assert await solo.rows("SELECT a FROM t") == [["given"]]
+        fetch.assert_awaited_once()
+        assert await solo.current_rows("SELECT a FROM t") == [["given"]]
 
 
 async def test_later_snapshot_replaces_missing_restore_file(
     tmp_path: Path, restore_file: Path
 ) -> None:
-    async with SingleNode(tmp_path / "twin") as twin:
+    async with running(tmp_path / "twin", maintenance=False) as twin:
         await filled(twin)
         index, _ = await twin.restore(twin.upload(restore_file))
         await twin.sql("INSERT INTO t VALUES ('after')")
         copy = tmp_path / "copy"
         meta = take_snapshot(twin.replica_loop.stores.database, copy, Disk())
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         taken = tmp_path / "data" / "database.db-substitute"
         copy.replace(taken)
-        solo.fetch_result = FetchedSnapshot(taken, meta.last)
+        snapshot = FetchedSnapshot(taken, meta.last)
+        solo.replica_loop.transport.files.fetch = AsyncMock(return_value=snapshot)
         missing = Restore(b"\x01" * 32, 8192)
         # Both entries are in the log already, as on a follower or a new leader.
         restore = encode_command(CommandKind.RESTORE, encode(missing), clock_ms=1, seed=1)
@@ -162,11 +174,11 @@ async def test_later_snapshot_replaces_missing_restore_file(
         await until(lambda: solo.replica_loop.node.log.applied > index)
         assert meta.last.index == index + 1
         assert solo.replica_loop.machine.applied == meta.last
-        assert await solo.rows("SELECT a FROM t") == [["given"], ["after"]]
+        assert await solo.current_rows("SELECT a FROM t") == [["given"], ["after"]]
 
 
 async def test_retried_restore_is_applied_once(tmp_path: Path, restore_file: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         _, opened = await solo.propose(
             CommandKind.OPEN_SESSION, encode(OpenWriteSession(b"nonce", 60_000))
@@ -177,18 +189,18 @@ async def test_retried_restore_is_applied_once(tmp_path: Path, restore_file: Pat
         again, same = await solo.restore(restore, session=opened.session, sequence=1)
         assert again > first
         assert same == result
-        assert await solo.rows("SELECT a FROM t") == [["given"], ["after"]]
+        assert await solo.current_rows("SELECT a FROM t") == [["given"], ["after"]]
         _, unknown = await solo.restore(restore, session=999, sequence=1)
         assert isinstance(unknown, Failed)
-        assert await solo.rows("SELECT count(*) FROM t") == [[2]]
+        assert await solo.current_rows("SELECT count(*) FROM t") == [[2]]
 
 
 async def test_malformed_restore_fails_without_effect(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         _, result = await solo.propose(CommandKind.RESTORE, b"\xc1")
         assert isinstance(result, Failed)
-        assert await solo.rows("SELECT a FROM t") == [["old"]]
+        assert await solo.current_rows("SELECT a FROM t") == [["old"]]
 
 
 class CrashingDisk(Disk):
@@ -228,18 +240,21 @@ async def test_restore_completes_after_crash_at_any_step(
     finished = False
     while not finished:
         directory = tmp_path / f"cut-{steps}"
-        solo = SingleNode(directory, disk=CrashingDisk(steps))
-        await solo.start()
-        await filled(solo)
-        proposing = asyncio.ensure_future(solo.restore(solo.upload(restore_file)))
-        stopped = asyncio.ensure_future(solo.replica_loop.stopped.wait())
-        await asyncio.wait({proposing, stopped}, return_when=asyncio.FIRST_COMPLETED, timeout=20)
-        finished = not stopped.done()
-        await asyncio.gather(proposing, return_exceptions=True)
-        stopped.cancel()
-        await solo.replica_loop.close()
-        async with SingleNode(directory) as again:
-            assert await again.rows("SELECT a FROM t") == [["given"]], f"crash at step {steps}"
+        async with running(directory, maintenance=False) as solo:
+            solo.replica_loop.installer.disk = CrashingDisk(steps)
+            await filled(solo)
+            proposing = asyncio.ensure_future(solo.restore(solo.upload(restore_file)))
+            stopped = asyncio.ensure_future(solo.replica_loop.stopped.wait())
+            await asyncio.wait(
+                {proposing, stopped}, return_when=asyncio.FIRST_COMPLETED, timeout=20
+            )
+            finished = not stopped.done()
+            await asyncio.gather(proposing, return_exceptions=True)
+            stopped.cancel()
+        async with running(directory, maintenance=False) as again:
+            assert await again.current_rows("SELECT a FROM t") == [["given"]], (
+                f"crash at step {steps}"
+            )
             await again.sql("INSERT INTO t VALUES ('after')")
         steps += 1
     assert steps > 5, "expected more disk operations"
@@ -286,7 +301,7 @@ async def test_excess_checksums_do_not_block_writes(
         return checksum_file(path, wait, between, **more)
 
     monkeypatch.setattr(background_jobs, "checksum_file", held)
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         try:
             async with asyncio.timeout(10):
@@ -298,7 +313,7 @@ async def test_excess_checksums_do_not_block_writes(
 
 
 async def test_outdated_snapshot_is_deleted(tmp_path: Path) -> None:
-    async with SingleNode(tmp_path / "data") as solo:
+    async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         path = tmp_path / "data" / "substitute"
         path.touch()
@@ -316,7 +331,7 @@ async def test_uninstalled_snapshot_is_deleted_at_startup(
     Deleting the snapshot is safe, because the leader sends a new snapshot if necessary.
     """
     received = tmp_path / "data" / "database.db-received"
-    async with SingleNode(tmp_path / "data"):
+    async with running(tmp_path / "data", maintenance=False):
         received.write_bytes(b"received")
-    async with SingleNode(tmp_path / "data"):
+    async with running(tmp_path / "data", maintenance=False):
         assert not received.exists()

@@ -18,13 +18,13 @@ from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
 from tests.support.replica_harness import ReplicaHarness
-from tests.support.single_node import SingleNode
+from tests.support.running_replica import RunningReplica, running
 
 UPDATE = "UPDATE t SET a = abs(a) WHERE rowid = 1"
 INSERT = "INSERT INTO t VALUES (2)"
 
 
-class Node(SingleNode):
+class Node(RunningReplica):
     """A node on which `UPDATE` seems to take `update_seconds`, and all else takes no time."""
 
     update_seconds = clock = 0.0
@@ -54,11 +54,13 @@ class Node(SingleNode):
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    node = Node(tmp_path)
-    monkeypatch.setattr("raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock)
     # A pause of this process must not end the budget.
     monkeypatch.setattr("raftsql.engine.writes.plain.MAX_PLAIN_SECONDS", 1_000)
-    async with node:
+    async with running(tmp_path, maintenance=False) as started:
+        node = Node(started.replica_loop)
+        monkeypatch.setattr(
+            "raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock
+        )
         create_function = node.replica_loop.machine.connection.create_scalar_function
         await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
         for sql in "CREATE TABLE t(a)", INSERT, UPDATE, UPDATE, UPDATE:
