@@ -226,7 +226,7 @@ REPAIR_BUGS: dict[str, Patch] = {
     "a node that copied an entry counts toward the majority": (Repair, "status", _counts_copies),
     "a snapshot from the leader overwrites a stuck node": (Repair, "rejects_snapshots", _NEVER),
     "a stuck node with a longer log never campaigns": (Node, "_on_vote_request", _votes_only),
-    "a stuck leader keeps its leadership": (Leader, "_hand_over", _does_nothing),
+    "a stuck leader keeps its leadership": (Leader, "_hand_over_if_unfit", _does_nothing),
 }
 """Bugs that are detectable only if the simulation corrupts a node's data."""
 
