@@ -21,7 +21,7 @@ import apsw
 
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import ErrorCode, Failed
-from raftsql.sql.cost import AnyObstacle
+from raftsql.sql.cost import AnySlowPathReason
 
 
 def code_of(error: BaseException) -> int:
@@ -143,12 +143,12 @@ class Interrupted(Exception):
     """The work on the writer connection was rolled back because the node is shutting down."""
 
 
-class Detour(Exception):
-    """The plain path can't run a statement, and has left no effect. The general path runs it."""
+class NeedsWriterThread(Exception):
+    """The inline path can't run a statement, and has left no effect. The slow path runs it."""
 
-    def __init__(self, obstacle: AnyObstacle) -> None:
-        super().__init__(obstacle.value)
-        self.obstacle = obstacle
+    def __init__(self, reason: AnySlowPathReason) -> None:
+        super().__init__(reason.value)
+        self.reason = reason
 
 
 class DatabaseLocked(Exception):

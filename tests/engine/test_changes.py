@@ -176,7 +176,7 @@ def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
     log.clock_ms = expiry_ms + 100
     harness.sql("INSERT INTO t(a) VALUES (3)")
     command = transaction.commit(request(settings=ON), clock_ms=log.clock_ms, check=lambda: None)
-    harness.apply(log.plain(EntryKind.COMMAND, command.payload))
+    harness.apply(log.entry(EntryKind.COMMAND, command.payload))
     follower = Harness(tmp_path / "follower.db")
     follower.batch(*log.entries[:-2])
     follower.batch(*log.entries[-2:])
@@ -185,10 +185,10 @@ def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
 
 
 @pytest.mark.parametrize("limit", [None, "age", "size"])
-def test_commit_that_drops_changes_is_not_plain(
+def test_commit_that_drops_changes_is_not_inline(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str | None
 ) -> None:
-    sql, harness.log.tries_plain_path = "INSERT INTO t(b) VALUES (1)", True
+    sql, harness.log.tries_inline_path = "INSERT INTO t(b) VALUES (1)", True
     for _ in range(20):
         harness.sql(sql)
     if limit == "age":
@@ -196,7 +196,7 @@ def test_commit_that_drops_changes_is_not_plain(
     elif limit == "size":
         monkeypatch.setattr(changes, "MAX_RETAINED_BYTES", 100)
     entry = harness.log.sql(sql, on=harness.machine)
-    assert harness.machine.uncommitted.applies_plainly([entry]) is (limit is None)
+    assert harness.machine.uncommitted.can_apply_inline([entry]) is (limit is None)
 
 
 def test_recording_stops_after_watch_expires(harness: Harness) -> None:

@@ -44,7 +44,7 @@ def scenario() -> tuple[Log, list[int]]:
     log = Log()
     log.script("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c DEFAULT (random()))")
     log.open_session(b"client")
-    log.plain(EntryKind.MEMBERSHIP, b"three")
+    log.entry(EntryKind.MEMBERSHIP, b"three")
     ends = [3]
     sequence = 0
     for number in range(4):

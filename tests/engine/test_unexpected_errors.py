@@ -9,7 +9,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.errors import Detour
+from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.queries.reader import Page
 from raftsql.sql.commands import Done, Failed, Statement
 from raftsql_common.frames import MAX_ERROR_CHARACTERS
@@ -19,9 +19,9 @@ from tests.support.engine import (
     TIMED_OUT,
     Harness,
     execute,
-    is_plain,
+    inline_path,
+    is_inline,
     make_plan,
-    plain_path,
     request,
 )
 from tests.support.readers import Readers
@@ -85,14 +85,14 @@ def test_error_aborts_transaction(broken: Pair, sql: str) -> None:
     assert broken.leader.sql("INSERT INTO u VALUES (2)") == Done(1, 1)
 
 
-def test_plain_query_does_not_affect_uncommitted_write(broken: Pair) -> None:
+def test_inline_query_does_not_affect_uncommitted_write(broken: Pair) -> None:
     leader, machine = broken.leader, broken.leader.machine
     entry = leader.log.sql("INSERT INTO u VALUES (1)", on=machine)
     make_plan(machine, QUERY)
-    assert is_plain(machine, QUERY)
+    assert is_inline(machine, QUERY)
     transaction = machine.begin_transaction(ON)
-    with pytest.raises(Detour):
-        transaction.execute_plain(plain_path(machine), Statement(QUERY), CLOCK_MS, 1)
+    with pytest.raises(NeedsWriterThread):
+        transaction.execute_inline(inline_path(machine), Statement(QUERY), CLOCK_MS, 1)
     assert leader.apply(entry) == Done(1, 1)
 
 
@@ -130,7 +130,7 @@ def test_interrupt_after_rtree_write_fails_only_its_statement(
             request(script), clock_ms=CLOCK_MS, seed=1, check=interrupt_from_another_thread
         )
         assert command is not None
-        earlier.append(harness.log.plain(earlier[0].kind, command.payload))
+        earlier.append(harness.log.entry(earlier[0].kind, command.payload))
         _, failed = harness.batch(*earlier)
     assert failed.code == apsw.SQLITE_INTERRUPT
     assert isinstance(harness.sql("INSERT INTO r VALUES (3, 1, 2)"), Done)

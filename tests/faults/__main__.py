@@ -23,7 +23,7 @@ from tests.faults.networks import network
 from tests.faults.report import summary, write
 from tests.faults.results import load, result_of
 from tests.faults.run import Outcome, Run, beyond_drift_bound
-from tests.faults.totals import MIN_PLAIN_SHARE, Totals
+from tests.faults.totals import MIN_INLINE_SHARE, Totals
 from tests.faults.workloads import WORKLOADS
 
 ROUND_S = 40.0
@@ -168,9 +168,9 @@ def _run_until(end: float, seed: int, options: argparse.Namespace, totals: Total
             return 1
         if seed >= last and time.monotonic() >= end:
             break
-    if not totals.covers_plain_path:
-        print(f"less than {MIN_PLAIN_SHARE:.0%} of the writes were plain; use an idle machine")
-    return 0 if totals.covers_plain_path else 1
+    if not totals.covers_inline_path:
+        print(f"less than {MIN_INLINE_SHARE:.0%} of the writes were inline; use an idle machine")
+    return 0 if totals.covers_inline_path else 1
 
 
 def _run_round(seed: int, options: argparse.Namespace) -> Outcome:

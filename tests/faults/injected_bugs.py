@@ -277,7 +277,7 @@ BUGS: Final = {
     "skips-read-validation": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
         "a transaction writes without validating its reads",
-        _replica("a transaction writes on the plain path without validating its reads"),
+        _replica("a transaction writes on the inline path without validating its reads"),
         ("lists", "bank"),
         ("transfer",),
     ),
@@ -292,7 +292,7 @@ BUGS: Final = {
         Evidence.NOT_SERIALIZABLE,
         "a concurrent transaction commits without comparing its results",
         _replica(
-            "a concurrent transaction commits on the plain path without comparing its results"
+            "a concurrent transaction commits on the inline path without comparing its results"
         ),
         ("lists", "bank"),
         ("transfer",),

@@ -27,8 +27,8 @@ from tests.faults.network import LINKS_VARIABLE
 EVENTS_PREFIX: Final = "events-"
 """The name of the file with a database's lifecycle events, without the database's name."""
 PATHS_FILE: Final = "write-paths"
-"""The file with one byte for each command that a node has executed: `PLAIN` or `GENERAL`."""
-PLAIN, GENERAL = b"p", b"g"
+"""The file with one byte for each command that a node has executed: `INLINE` or `SLOW`."""
+INLINE, SLOW = b"i", b"s"
 LOCK_FILE: Final = "lock"
 """The file on which every process of a node holds a shared lock."""
 
@@ -114,7 +114,7 @@ def record_write_paths(path: Path) -> None:
 
     def recording_append(self: Any, write: Any, body: Any, *rest: Any, **options: Any) -> Any:
         if body.requests:
-            os.write(file, PLAIN if options.get("is_plain") else GENERAL)
+            os.write(file, INLINE if options.get("is_inline") else SLOW)
         return append(self, write, body, *rest, **options)
 
     UncommittedWork.append = recording_append  # type: ignore[method-assign]

@@ -72,7 +72,7 @@ class FaultyNodes(Nodes):
         return log.ordered()
 
     def write_paths(self) -> bytes:
-        """Return `PLAIN` or `GENERAL` for each command that any node has executed so far."""
+        """Return `INLINE` or `SLOW` for each command that any node has executed so far."""
         files = (self.harness_directory(number) / PATHS_FILE for number in self.processes)
         return b"".join(file.read_bytes() for file in files if file.exists())
 

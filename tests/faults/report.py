@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.faults.results import SUFFIX, Result, plain_share, result_of
+from tests.faults.results import SUFFIX, Result, inline_share, result_of
 from tests.faults.run import Outcome
 from tests.faults.timeline import page
 
@@ -21,7 +21,7 @@ def summary(result: Result) -> str:
     return (
         f"seed {result.seed}: {result.nodes} nodes, {result.seconds:.0f} s, "
         f"{result.operations} operations, {result.writes} writes applied, "
-        f"{plain_share(result):.0%} plain, "
+        f"{inline_share(result):.0%} inline, "
         f"longest write pause {result.longest}; "
         f"{faults or 'no faults'}; {len(result.violations)} violations"
     )

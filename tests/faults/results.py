@@ -92,7 +92,7 @@ class Result:
     seconds: float
     writes: int
     executed: int
-    plain: int
+    inline: int
     resumed: int
     not_resumed: int
     """See `Outcome` for these four counts."""
@@ -112,9 +112,9 @@ class Result:
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
 
 
-def plain_share(*results: Result) -> float:
-    """Return the fraction of the executed writes and transactions that took the plain path."""
-    return sum(item.plain for item in results) / max(1, sum(item.executed for item in results))
+def inline_share(*results: Result) -> float:
+    """Return the fraction of the executed writes and transactions that took the inline path."""
+    return sum(item.inline for item in results) / max(1, sum(item.executed for item in results))
 
 
 def result_of(outcome: Outcome) -> Result:
@@ -138,7 +138,7 @@ def result_of(outcome: Outcome) -> Result:
         seconds=outcome.seconds,
         writes=len(outcome.writes()),
         executed=outcome.executed,
-        plain=outcome.plain,
+        inline=outcome.inline,
         resumed=outcome.resumed,
         not_resumed=outcome.not_resumed,
         work=work,

@@ -25,7 +25,7 @@ from tests.faults.injected_bugs import injected_in_clients
 from tests.faults.lifecycle import Event
 from tests.faults.nemesis import FAULTS, LOCAL_NODE, MAX_NODE_ID, SKIPPED, Fault, FaultContext
 from tests.faults.network import Network
-from tests.faults.node import PLAIN
+from tests.faults.node import INLINE
 from tests.faults.nodes import FaultyNodes
 from tests.faults.schedule import COOL_DOWN_S, ScheduledFault, add_child_faults, plan, plan_in_turn
 from tests.faults.workloads import WORKLOADS
@@ -86,8 +86,8 @@ class Outcome:
     """The log of each node."""
     executed: int = 0
     """The number of writes and transactions that the leaders have executed."""
-    plain: int = 0
-    """The number of those that took only the plain path."""
+    inline: int = 0
+    """The number of those that took only the inline path."""
     resumed: int = 0
     """The number of transactions that the driver has resumed after a leader change."""
     not_resumed: int = 0
@@ -155,7 +155,7 @@ class Run:
             self.outcome.events = nodes.events(self._started_at)
             paths = nodes.write_paths()
             self.outcome.executed = len(paths)
-            self.outcome.plain = paths.count(PLAIN)
+            self.outcome.inline = paths.count(INLINE)
             self.outcome.violations += self._coverage_gaps(nodes, self.outcome.workloads)
             nodes.kill_all(list(nodes.processes))
             for monitor in nodes.monitors:

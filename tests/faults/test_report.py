@@ -114,9 +114,9 @@ def test_summarizes_saved_results_in_tables(tmp_path: Path) -> None:
     assert "| kill | 3 | 2.00 s, 3.00 s | 0.00, 0.00, 1.90, 1.10 | 2.00 s, 3.00 s |" in report
 
 
-@pytest.mark.parametrize(("plain", "is_enough"), [(10, False), (80, True)])
-def test_totals_require_a_share_of_plain_writes(plain: int, is_enough: bool) -> None:
-    outcome = Outcome(1, "none", 10.0, [], executed=100, plain=plain)
+@pytest.mark.parametrize(("inline", "is_enough"), [(10, False), (80, True)])
+def test_totals_require_a_share_of_inline_writes(inline: int, is_enough: bool) -> None:
+    outcome = Outcome(1, "none", 10.0, [], executed=100, inline=inline)
     totals = Totals([result_of(outcome)])
-    assert f"{plain}% of the writes" in str(totals)
-    assert totals.covers_plain_path is is_enough
+    assert f"{inline}% of the writes" in str(totals)
+    assert totals.covers_inline_path is is_enough

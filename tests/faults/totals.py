@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterable
 
 from tests.faults.lifecycle import Phase
-from tests.faults.results import FaultImpact, Result, longest_of, plain_share
+from tests.faults.results import FaultImpact, Result, inline_share, longest_of
 
-MIN_PLAIN_SHARE = 0.15
-"""Minimum fraction of the writes that must take the plain path. A slow job turns that path off for
-ten seconds, so the runs on an overloaded machine would test little more than the general path.
-The workloads also send scripts and fire triggers, which are never plain."""
+MIN_INLINE_SHARE = 0.15
+"""Minimum fraction of the writes that must take the inline path. A slow job turns that path off for
+ten seconds, so the runs on an overloaded machine would test little more than the slow path.
+The workloads also send scripts and fire triggers, which can never run inline."""
 
 
 class Totals:
@@ -24,8 +24,8 @@ class Totals:
         self.results.append(result)
 
     @property
-    def covers_plain_path(self) -> bool:
-        return plain_share(*self.results) >= MIN_PLAIN_SHARE
+    def covers_inline_path(self) -> bool:
+        return inline_share(*self.results) >= MIN_INLINE_SHARE
 
     def __str__(self) -> str:
         results = self.results
@@ -37,7 +37,7 @@ class Totals:
             f"{len(results)} rounds, {minutes:.1f} minutes under load, {operations} operations, "
             f"{faults} faults, {violations} violations ({', '.join(self._environments())})",
             "",
-            f"{plain_share(*results):.0%} of the writes and transactions took the plain path.",
+            f"{inline_share(*results):.0%} of the writes and transactions took the inline path.",
             f"The driver replayed {sum(item.resumed for item in results)} lost transactions, and "
             f"could not replay {sum(item.not_resumed for item in results)}.",
             "",

@@ -108,7 +108,7 @@ class Workload:
             lambda order: self._child(order) if order else self.insert("orders", is_unique=True),
         ]
 
-    def plain(self) -> list[Generator]:
+    def inline(self) -> list[Generator]:
         """Return generators of statements that can run on top of unapplied commits."""
         plain = self._plain
         key = self._key
@@ -157,7 +157,7 @@ class Workload:
         rng = self._rng
         return [
             *self.inserts(),
-            *self.plain(),
+            *self.inline(),
             *self.chains(),
             lambda _: self.insert(table(), is_unique=False),
             lambda _: self.insert(table(), is_unique=False),

@@ -4,7 +4,7 @@ Two databases get the same random schema and rows. In the second database, the t
 user `ann` has no grant are then modified. Every query and write by `ann` must still have the same
 result on both databases.
 
-Writes take the plain path on the first database if they can, and the general path on the second.
+Writes take the inline path on the first database if they can, and the slow path on the second.
 Some writes run several times while a grant is revoked and given again, so an outdated plan would
 also cause a difference. Others run in a transaction with savepoints, on top of an administrator's
 transaction that has left its own savepoints open.
@@ -71,7 +71,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     rng = Random(seed)
     grammar = Grammar(rng)
     databases = [Harness(directory / "one.db"), Harness(directory / "other.db")]
-    databases[0].log.tries_plain_path = True
+    databases[0].log.tries_inline_path = True
 
     def write(sql: str, settings: Settings, benches: list[Harness]) -> list[Any]:
         note(sql)
@@ -141,12 +141,12 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             f"{sql}\n  {results[0]:.300}\n  {results[1]:.300}\n  has {granted}"
         )
         allowed += "may not" not in results[0]
-    return f"{allowed} of {ATTEMPTS} allowed, {databases[0].log.plain_writes} plain writes"
+    return f"{allowed} of {ATTEMPTS} allowed, {databases[0].log.inline_writes} inline writes"
 
 
 def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     """Run statements as `ann`, behind a COMMIT that is not applied yet. Return the results."""
-    run = partial(execute, checks=MAX_CHECKS, tries_plain_path=harness.log.tries_plain_path)
+    run = partial(execute, checks=MAX_CHECKS, tries_inline_path=harness.log.tries_inline_path)
     earlier = harness.machine.begin_transaction(ROOT)
     for name in SAVEPOINT_NAMES:
         run(earlier, f"SAVEPOINT {name}")
@@ -157,7 +157,7 @@ def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     results = [run(transaction, Statement(sql, _values(sql))) for sql in texts]
     command = transaction.commit(request(settings=ANN), clock_ms=CLOCK_MS)
     if isinstance(command, Executed):
-        entries.append(harness.log.plain(EntryKind.COMMAND, command.payload))
+        entries.append(harness.log.entry(EntryKind.COMMAND, command.payload))
     else:
         results.append(command)
         transaction.roll_back()

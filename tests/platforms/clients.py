@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 import raftsql
 
-# Counting is not provably plain, so a worker process runs this query.
+# Counting is not provably quick, so a worker process runs this query.
 COUNT = "WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 50) SELECT max(i) FROM n"
 
 

@@ -94,12 +94,12 @@ def test_counts_wait_of_begin_immediate(harness: StreamHarness) -> None:
     assert row_of(harness, "BEGIN IMMEDIATE").lock_wait_ms == 700
 
 
-def test_gives_reason_for_missing_plain_path(harness: StreamHarness) -> None:
+def test_gives_reason_for_missing_inline_path(harness: StreamHarness) -> None:
     for value in range(10):
         harness.execute("INSERT INTO s VALUES (?)", value)
     row = row_of(harness, "INSERT INTO s VALUES (...)")
-    assert 0 < row.detours < row.calls
-    assert row.detour
+    assert 0 < row.slow_path_calls < row.calls
+    assert row.slow_path_reason
 
 
 def test_counts_conflicts_apart_from_errors(harness: StreamHarness) -> None:

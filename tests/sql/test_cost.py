@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftsql.sql.cost import MAX_PLAIN_CHARACTERS, MAX_PLAIN_TOKENS, has_plain_text
+from raftsql.sql.cost import MAX_INLINE_CHARACTERS, MAX_INLINE_TOKENS, is_quick_to_prepare
 
 CASES = {
     "SELECT * FROM t WHERE id = ?": True,
@@ -34,15 +34,15 @@ CASES = {
 
 @pytest.mark.parametrize("sql", CASES)
 def test_classifies_text(sql: str) -> None:
-    assert has_plain_text(sql, {"COMPUTED"}) is CASES[sql]
+    assert is_quick_to_prepare(sql, {"COMPUTED"}) is CASES[sql]
 
 
-def test_long_text_is_not_plain() -> None:
-    assert has_plain_text("SELECT 1" + " " * MAX_PLAIN_CHARACTERS, set()) is False
-    assert has_plain_text("SELECT 1" + ",1" * (MAX_PLAIN_TOKENS // 2), set()) is False
+def test_long_text_is_not_inline() -> None:
+    assert is_quick_to_prepare("SELECT 1" + " " * MAX_INLINE_CHARACTERS, set()) is False
+    assert is_quick_to_prepare("SELECT 1" + ",1" * (MAX_INLINE_TOKENS // 2), set()) is False
 
 
-def test_long_condition_with_or_is_not_plain() -> None:
+def test_long_condition_with_or_is_not_inline() -> None:
     terms = " AND ".join(["a = 1"] * 100)
-    assert has_plain_text(f"SELECT 1 FROM t WHERE {terms} AND {terms}", set()) is True
-    assert has_plain_text(f"SELECT 1 FROM t WHERE {terms} OR {terms}", set()) is False
+    assert is_quick_to_prepare(f"SELECT 1 FROM t WHERE {terms} AND {terms}", set()) is True
+    assert is_quick_to_prepare(f"SELECT 1 FROM t WHERE {terms} OR {terms}", set()) is False

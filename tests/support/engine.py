@@ -15,7 +15,7 @@ from typing import Any
 import apsw
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import Detour
+from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.files.vacuum import index_in, vacuum
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
@@ -23,7 +23,7 @@ from raftsql.engine.statements.compiler import NULL_BINDINGS
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.ordinary import OpenTransaction
-from raftsql.engine.writes.plain import PlainPath, obstacle
+from raftsql.engine.writes.inline import InlinePath, slow_path_reason
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import Entry, EntryKind
@@ -31,7 +31,7 @@ from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import CommandKind, ErrorCode, ExecuteMany, Failed, Many, Statement, Work
-from raftsql.sql.cost import Obstacle
+from raftsql.sql.cost import SlowPathReason
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import quoted
 
@@ -61,25 +61,27 @@ def request(body: object = None, **fields: Any) -> Write:
     return Write(CommandKind.WRITE, commands.encode(body), CommandReply(), **fields)
 
 
-def plain_path(machine: StateMachine, settings: int = commands.Settings.FOREIGN_KEYS) -> PlainPath:
-    """Start a job on the plain path that has unlimited time and disk space. Raises Detour."""
-    return PlainPath(machine.uncommitted, settings, lambda: 0, lambda _: None)
+def inline_path(
+    machine: StateMachine, settings: int = commands.Settings.FOREIGN_KEYS
+) -> InlinePath:
+    """Start an inline job with unlimited time and disk space. Raises NeedsWriterThread."""
+    return InlinePath(machine.uncommitted, settings, lambda: 0, lambda _: None)
 
 
-def execute_plain(
+def execute_inline(
     machine: StateMachine, write: Write, *, clock_ms: int = CLOCK_MS, seed: int = 1
 ) -> Executed | None:
-    """Execute an autocommit write on the plain path. Return None if it takes a detour."""
-    with suppress(Detour), machine.guard:
-        plain = plain_path(machine, write.settings)
-        plain.open()
-        return plain.execute(write, clock_ms, seed)
+    """Execute an autocommit write on the inline path. Return None if it needs the writer thread."""
+    with suppress(NeedsWriterThread), machine.guard:
+        inline = inline_path(machine, write.settings)
+        inline.open()
+        return inline.execute(write, clock_ms, seed)
     return None
 
 
-def is_plain(machine: StateMachine, sql: str) -> bool:
-    """Return whether the leader has a plan that lets a statement take the plain path."""
-    return not obstacle(machine.uncommitted, Statement(sql))
+def is_inline(machine: StateMachine, sql: str) -> bool:
+    """Return whether the leader has a plan that lets a statement take the inline path."""
+    return not slow_path_reason(machine.uncommitted, Statement(sql))
 
 
 def make_plan(writer: Writer, sql: str) -> None:
@@ -90,7 +92,7 @@ def make_plan(writer: Writer, sql: str) -> None:
     user = next((number for number in access.numbers if not access.permissions(number)), 0)
     with suppress(*COMMAND_ERRORS):
         plan = compiler.describe(sql, user)
-        if plan.obstacle is Obstacle.NEW and not plan.effects.changes_schema:
+        if plan.slow_path_reason is SlowPathReason.NEW and not plan.effects.changes_schema:
             compiler.remember(sql, plan)
             compiler.examine(sql, NULL_BINDINGS, plan, user)
 
@@ -114,13 +116,13 @@ class Log:
     caller passes, or by default on the log's private database.
     """
 
-    tries_plain_path = False
-    """Whether writes try the plain path first, as on a node. See the `write_path` fixture."""
+    tries_inline_path = False
+    """Whether writes try the inline path first, as on a node. See the `write_path` fixture."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.clock_ms = CLOCK_MS
-        self.plain_writes = 0
+        self.inline_writes = 0
 
     @cached_property
     def _leader(self) -> StateMachine:
@@ -146,7 +148,7 @@ class Log:
         """Append a command without executing it first."""
         pinned = self._pinned(header)
         payload = commands.encode_command(kind, commands.encode(body), **pinned, **header)
-        return self.plain(EntryKind.COMMAND, payload)
+        return self.entry(EntryKind.COMMAND, payload)
 
     def write(
         self, body: object, *, on: StateMachine | None = None, checks: int = 20_000, **header: Any
@@ -160,13 +162,13 @@ class Log:
             return self.append(CommandKind.VACUUM, body, **header)
         pinned, machine = self._pinned(header), on or self._updated_leader()
         write = request(body, **header)
-        command = execute_plain(machine, write, **pinned) if self.tries_plain_path else None
-        self.plain_writes += command is not None
+        command = execute_inline(machine, write, **pinned) if self.tries_inline_path else None
+        self.inline_writes += command is not None
         command = command or machine.uncommitted.execute(
             write, check=timeout_after(checks), **pinned
         )
         assert command is not None
-        return self.plain(EntryKind.COMMAND, command.payload)
+        return self.entry(EntryKind.COMMAND, command.payload)
 
     def begin(self) -> OpenTransaction:
         """Begin a transaction on the log's private database."""
@@ -178,7 +180,7 @@ class Log:
         write = request(settings=transaction.settings, **header)
         command = transaction.commit(write, clock_ms=clock_ms)
         assert isinstance(command, Executed), command
-        return self.plain(EntryKind.COMMAND, command.payload)
+        return self.entry(EntryKind.COMMAND, command.payload)
 
     def sql(self, sql: str, parameters: commands.Parameters = None, **header: Any) -> Entry:
         return self.write(Statement(sql, parameters), **header)
@@ -194,7 +196,7 @@ class Log:
             CommandKind.OPEN_SESSION, commands.OpenWriteSession(nonce, keep_ms), **header
         )
 
-    def plain(self, kind: EntryKind, payload: bytes = b"") -> Entry:
+    def entry(self, kind: EntryKind, payload: bytes = b"") -> Entry:
         entry = Entry(1, len(self.entries) + 1, kind, payload)
         self.entries.append(entry)
         return entry
@@ -260,13 +262,15 @@ def execute(
     if isinstance(statement, str):
         statement = Statement(statement)
     check = timeout_after(options.pop("checks", 20_000))
-    tries_plain_path = options.pop("tries_plain_path", Log.tries_plain_path)
+    tries_inline_path = options.pop("tries_inline_path", Log.tries_inline_path)
     options = {"clock_ms": CLOCK_MS, "seed": 1, "check": check, **options}
-    if tries_plain_path and isinstance(statement, Statement):
+    if tries_inline_path and isinstance(statement, Statement):
         uncommitted, settings = transaction._uncommitted, transaction._current_settings
-        with suppress(Detour):
-            plain = PlainPath(uncommitted, settings, lambda: 0, lambda _: None)
-            return transaction.execute_plain(plain, statement, options["clock_ms"], options["seed"])
+        with suppress(NeedsWriterThread):
+            inline = InlinePath(uncommitted, settings, lambda: 0, lambda _: None)
+            return transaction.execute_inline(
+                inline, statement, options["clock_ms"], options["seed"]
+            )
     return transaction.execute(statement, **options)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.writes.plain import PlainPath
+from raftsql.engine.writes.inline import InlinePath
 from raftsql.engine.writes.uncommitted import Executed, WriteRequest
 from raftsql.sql.commands import Done, ExecuteMany, Failed, Settings, Statement
 
@@ -20,9 +20,9 @@ _RELEASE: Final = Statement("RELEASE raftsql_request")
 class Transaction(Protocol):
     """An ordinary or concurrent transaction that has acquired the write lock at least once.
 
-    The methods that take a `PlainPath` run on the event loop, and may raise `Detour`. The other
-    methods are the general path, on which `check` limits all SQL, including replays. Except for
-    `roll_back`, no other writer may have work in progress during a call.
+    The methods that take an `InlinePath` run on the event loop, and may raise `NeedsWriterThread`.
+    The other methods are the slow path, on which `check` limits all SQL, including replays. Except
+    for `roll_back`, no other writer may have work in progress during a call.
     """
 
     aborted: bool
@@ -34,15 +34,15 @@ class Transaction(Protocol):
     def clock_ms(self) -> int:
         """The time that the latest statement has seen, or 0 before the first one."""
 
-    def execute_plain(
-        self, plain: PlainPath, statement: Statement, clock_ms: int, seed: int
+    def execute_inline(
+        self, inline: InlinePath, statement: Statement, clock_ms: int, seed: int
     ) -> Done:
-        """Execute a request that consists of one plain statement."""
+        """Execute a request that consists of one inline statement."""
 
-    def commit_plain(
-        self, plain: PlainPath, request: WriteRequest, clock_ms: int
+    def commit_inline(
+        self, inline: InlinePath, request: WriteRequest, clock_ms: int
     ) -> Executed | Failed:
-        """Like `commit`, for a transaction whose statements are all plain."""
+        """Like `commit`, for a transaction whose statements have all run inline."""
 
     def execute(
         self, statement: Statement | ExecuteMany, *, clock_ms: int, seed: int, check: Check
@@ -53,7 +53,7 @@ class Transaction(Protocol):
         """Apply `settings` to the remaining statements. An error aborts the transaction."""
 
     def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
-        """End a request on the general path, and set `keeps_lock` if necessary or requested."""
+        """End a request on the slow path, and set `keeps_lock` if necessary or requested."""
 
     def commit(self, request: WriteRequest, *, clock_ms: int, check: Check) -> Executed | Failed:
         """Validate the transaction, and return the command that the caller must propose."""

@@ -360,7 +360,7 @@ def test_decision_is_final_although_the_client_has_missed_it(world: World, decis
 
 def test_disconnected_holder_cannot_commit_beside_its_successor(world: World) -> None:
     second, third = other(world), other(world)
-    for connection in (second, third) * 3:  # Open the sessions, and reach the plain path.
+    for connection in (second, third) * 3:  # Open the sessions, and reach the inline path.
         connection.execute(INCREMENT)
     first = begun(world, "IMMEDIATE", INCREMENT)
     world.partition()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.errors import Detour
+from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
@@ -21,7 +21,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from tests.engine.statements.test_view_columns import run_each
-from tests.support.engine import Harness, dump, execute, plain_path
+from tests.support.engine import Harness, dump, execute, inline_path
 
 ANALYZED = (
     "CREATE TABLE small(a)",
@@ -208,10 +208,10 @@ def test_commits_after_savepoint_restores_negative_count_of_violations(
     assert_follower_agrees(harness, tmp_path)
 
 
-def test_case_sensitive_like_never_takes_plain_path(harness: Harness) -> None:
+def test_case_sensitive_like_never_takes_inline_path(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)", settings=Settings.CASE_SENSITIVE_LIKE)
-    with pytest.raises(Detour):
-        plain_path(harness.machine, Settings.CASE_SENSITIVE_LIKE)
+    with pytest.raises(NeedsWriterThread):
+        inline_path(harness.machine, Settings.CASE_SENSITIVE_LIKE)
 
 
 def test_check_of_external_content_uses_no_random_numbers(harness: Harness, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from raftsql.engine.statements import interrupt, kept_memory, schema_rules, sche
 from raftsql.sql.admission import statement_info
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings
 from raftsql_common.tokens import Token, tokenize
-from tests.support.engine import TIMED_OUT, Harness, execute, is_plain
+from tests.support.engine import TIMED_OUT, Harness, execute, is_inline
 
 pytestmark = pytest.mark.slow
 
@@ -191,13 +191,13 @@ def test_full_text_content_that_needs_too_much_memory_is_not_logged(
     assert result.code == apsw.SQLITE_NOMEM
 
 
-def test_short_program_that_is_expensive_to_compile_is_not_plain(harness: Harness) -> None:
+def test_short_program_that_is_expensive_to_compile_is_not_inline(harness: Harness) -> None:
     harness.script("CREATE TABLE t(a)", "CREATE TABLE u(a)")
     one_row = doubling_query(15).replace("FROM t", "FROM t WHERE rowid = 1")
     sql = f"INSERT INTO u SELECT true OR a FROM ({one_row})"
     for _ in range(3):
         assert isinstance(harness.sql(sql), Done)
-    assert not is_plain(harness.machine, sql)
+    assert not is_inline(harness.machine, sql)
 
 
 def test_backup_check_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:

@@ -10,7 +10,7 @@ from tests.engine.statements.test_view_columns import (
     assert_nodes_agree,
     assert_restarting_follower_agrees,
 )
-from tests.support.engine import Harness, is_plain, rows
+from tests.support.engine import Harness, is_inline, rows
 
 LOWERS_ESTIMATE = "SELECT DISTINCT * FROM u LEFT JOIN v ON v.id = 1"
 
@@ -69,12 +69,12 @@ def test_drops_view_that_cannot_be_compiled(harness: Harness) -> None:
     assert_restarting_follower_agrees(harness)
 
 
-def test_insert_into_view_is_never_plain(harness: Harness) -> None:
+def test_insert_into_view_is_never_inline(harness: Harness) -> None:
     """With RETURNING, SQLite accepts a write to a view even if no trigger fires."""
     sql = "INSERT INTO v(id) VALUES (1) RETURNING 1"
     for _ in range(2):
         assert isinstance(harness.sql(sql), Done)
-    assert not is_plain(harness.machine, sql)
+    assert not is_inline(harness.machine, sql)
 
 
 @pytest.mark.parametrize("write", ["DELETE FROM v", "UPDATE v SET a = 2"])

@@ -11,14 +11,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.errors import Detour
+from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.engine.transactions import read_set
 from raftsql.engine.transactions.read_set import RecordedRead, tables_written
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Failed, Settings, Statement
 from tests.engine.test_unexpected_errors import BROKEN, QUERY, break_index
-from tests.support.engine import Harness, execute, plain_path, timeout_after
+from tests.support.engine import Harness, execute, inline_path, timeout_after
 from tests.support.marks import sample
 from tests.support.readers import Readers
 from tests.support.write_paths import BOTH_PATHS, only_path
@@ -112,9 +112,9 @@ class ReadingClient:
         entries = more.pop("entries", self.entries())
         reads, clock_ms = self.view.read_set, self.harness.log.clock_ms
         try:
-            with suppress(Detour):
-                plain = plain_path(self.harness.machine, transaction.settings)
-                return transaction.find_changed_plain_read(plain, reads, entries, clock_ms, 1)
+            with suppress(NeedsWriterThread):
+                inline = inline_path(self.harness.machine, transaction.settings)
+                return transaction.find_changed_read_inline(inline, reads, entries, clock_ms, 1)
             return transaction.find_changed_read(
                 reads, entries, clock_ms=clock_ms, seed=1, check=check
             )
@@ -312,14 +312,14 @@ def test_detects_write_of_trigger_that_was_dropped_twice(client: ReadingClient) 
     assert client.changed() is not None
 
 
-@only_path("general")
+@only_path("slow")
 def test_detects_write_of_another_leader(client: ReadingClient) -> None:
     client.read("SELECT count(*) FROM noted")
     client.harness.apply(client.harness.log.sql("DELETE FROM child"))
     assert client.changed() is not None
 
 
-@only_path("general")
+@only_path("slow")
 def test_foreign_key_check_depends_on_parent_table(client: ReadingClient) -> None:
     client.read("PRAGMA foreign_key_check(child)")
     client.harness.sql("UPDATE parent SET n = 7", settings=Settings(0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import apsw
 import pytest
 
-from raftsql.engine.errors import Detour
+from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.transactions import concurrent, read_set
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.sql.commands import (
@@ -19,7 +19,7 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
-from tests.support.engine import Harness, execute, plain_path
+from tests.support.engine import Harness, execute, inline_path
 
 
 @pytest.mark.parametrize("parameters", [[0.5] * 100, {"a" * 1_000: None}], ids=["numbers", "name"])
@@ -46,7 +46,7 @@ def test_added_rowids_count_toward_limit_of_concurrent_transaction(
     assert transaction.keeps_lock is keeps_lock
 
 
-def test_falls_back_to_write_lock_only_on_general_path(
+def test_falls_back_to_write_lock_only_on_slow_path(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The fallback repeats all earlier statements, which must not happen in the event loop."""
@@ -60,8 +60,8 @@ def test_falls_back_to_write_lock_only_on_general_path(
     for _ in range(2):
         execute(transaction, insert)
         transaction.end_request(lambda: None, keep_lock=False)
-    with pytest.raises(Detour, match="large transaction"):
-        transaction.execute_plain(plain_path(harness.machine), Statement(insert), 0, 0)
+    with pytest.raises(NeedsWriterThread, match="large transaction"):
+        transaction.execute_inline(inline_path(harness.machine), Statement(insert), 0, 0)
     assert not transaction.keeps_lock
     assert execute(transaction, insert).last_insert_rowid == 120
     assert transaction.keeps_lock

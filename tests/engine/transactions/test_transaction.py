@@ -260,7 +260,7 @@ def test_proposed_transaction_is_replayed_after_local_rollback(
     assert pair.leader.rows("SELECT count(*) FROM t") == [(1,)]
 
 
-@only_path("general")
+@only_path("slow")
 def test_different_full_text_segments_are_not_divergence(pair: Pair) -> None:
     log = pair.leader.log
     pair.both(log.sql("CREATE VIRTUAL TABLE f USING fts5(a)"))

@@ -190,9 +190,9 @@ def test_enforces_unacknowledged_limit_within_batch(
 
 def test_batch_mixes_entry_kinds_and_settings(tmp_path: Path, log: Log) -> None:
     repeated(log, INSERT, [[n] for n in range(5)])
-    log.plain(EntryKind.NOOP)
+    log.entry(EntryKind.NOOP)
     repeated(log, INSERT, [[n] for n in range(5, 8)])
-    log.plain(EntryKind.MEMBERSHIP, log.entries[-1].payload)
+    log.entry(EntryKind.MEMBERSHIP, log.entries[-1].payload)
     repeated(log, INSERT, [[n] for n in range(8, 11)])
     repeated(log, INSERT, [[n] for n in range(11, 14)])
     repeated(log, INSERT, [[n] for n in range(14, 18)], settings=Settings(0))

@@ -79,14 +79,14 @@ def test_acknowledged_write_is_rejected_even_after_restart(harness: Any, client:
     assert harness.rows("SELECT count(*) FROM t") == [(6,)]
 
 
-@only_path("general")
+@only_path("slow")
 def test_rejects_write_in_unknown_session(harness: Any, client: int) -> None:
     result = harness.sql(INSERT, ["x"], session=99, sequence=1)
     assert rejection(result) is ErrorCode.SESSION_UNKNOWN
     assert harness.rows("SELECT count(*) FROM t") == [(0,)]
 
 
-@only_path("general")
+@only_path("slow")
 def test_same_nonce_returns_same_session(harness: Any, client: int) -> None:
     assert harness.apply(harness.log.open_session(b"nonce")) == WriteSessionOpened(client)
     harness.reopen()
@@ -131,7 +131,7 @@ def test_set_clock_moves_log_clock_backward(harness: Any, client: int) -> None:
     assert abs(seconds() - now // 1000) <= 1
 
 
-@only_path("general")
+@only_path("slow")
 def test_reopening_session_renews_it(harness: Any, client: int) -> None:
     for _ in range(3):
         expire(harness, 50_000)
@@ -141,7 +141,7 @@ def test_reopening_session_renews_it(harness: Any, client: int) -> None:
     assert harness.sql(INSERT, ["x"], session=client, sequence=1) == Done(1, 1)
 
 
-@only_path("general")
+@only_path("slow")
 def test_retry_of_oversized_result_reports_it_discarded(harness: Any, client: int) -> None:
     long = "INSERT INTO t(b) VALUES (zeroblob(70000)) RETURNING b"
     assert isinstance(harness.sql(long, session=client, sequence=1), Done)
@@ -214,7 +214,7 @@ def open_key(harness: Any, number: int, user: int = 0) -> Any:
     return harness.apply(harness.log.open_session(nonce))
 
 
-@only_path("general")
+@only_path("slow")
 @pytest.mark.parametrize("user", [0, 7])
 def test_keys_leave_room_for_sessions_of_drivers(
     harness: Any, monkeypatch: pytest.MonkeyPatch, user: int
@@ -228,7 +228,7 @@ def test_keys_leave_room_for_sessions_of_drivers(
     assert isinstance(opened, WriteSessionOpened)
 
 
-@only_path("general")
+@only_path("slow")
 def test_large_results_of_keys_affect_neither_new_keys_nor_drivers(
     harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,7 +243,7 @@ def test_large_results_of_keys_affect_neither_new_keys_nor_drivers(
     assert retry == first
 
 
-@only_path("general")
+@only_path("slow")
 @pytest.mark.slow
 def test_key_takes_less_than_a_kilobyte(harness: Any, client: int) -> None:
     count = 500
@@ -291,7 +291,7 @@ def add_users(harness: Any) -> None:
         assert isinstance(result, Done)
 
 
-@only_path("general")
+@only_path("slow")
 def test_removing_user_closes_its_sessions(harness: Any) -> None:
     add_users(harness)
     admins, eves = (
@@ -302,7 +302,7 @@ def test_removing_user_closes_its_sessions(harness: Any) -> None:
     assert (harness.machine.owner(admins), harness.machine.owner(eves)) == (1, None)
 
 
-@only_path("general")
+@only_path("slow")
 def test_close_session_command_closes_session(harness: Any, client: int) -> None:
     harness.apply(harness.log.append(CommandKind.CLOSE_SESSION, client))
     assert (
@@ -316,7 +316,7 @@ def limit_results(patch: pytest.MonkeyPatch, max_bytes: int) -> None:
     patch.setattr(sessions, "MAX_POOL_BYTES", 2 * max_bytes)
 
 
-@only_path("general")
+@only_path("slow")
 def test_limits_size_of_stored_results(
     harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -443,7 +443,7 @@ def test_sessions_survive_copy_of_file(harness: Any, client: int, tmp_path: Path
     other.close()
 
 
-@only_path("general")
+@only_path("slow")
 @pytest.mark.parametrize("limit", ["MAX_RETAINED_BYTES", "MAX_SESSION_BYTES"])
 @pytest.mark.parametrize("length", [30, 500])
 def test_retry_of_failed_write_gets_its_error_without_room_for_results(

@@ -85,7 +85,7 @@ class Cluster:
         command = self.open.commit(request(**header), clock_ms=self.log.clock_ms)
         if not isinstance(command, Executed):
             return command
-        self.log.plain(EntryKind.COMMAND, command.payload)
+        self.log.entry(EntryKind.COMMAND, command.payload)
         self.open = None
         return None
 
@@ -283,7 +283,7 @@ def test_changes_are_captured_under_the_actual_index(cluster: Cluster) -> None:
     cluster.write("INSERT INTO t(b) VALUES (1), (1)")
     cluster.write("INSERT INTO u VALUES (2)")
     cluster.commit()
-    cluster.log.plain(EntryKind.MEMBERSHIP, b"four")  # The next write expects this index.
+    cluster.log.entry(EntryKind.MEMBERSHIP, b"four")  # The next write expects this index.
     cluster.write("INSERT INTO u VALUES (3)", session=SESSION, sequence=1)
     assert cluster.rows("SELECT log_index FROM sqlite_raftsql_history") == [3, 4, 6, 8]
 
@@ -351,7 +351,7 @@ def test_full_session_rejects_commit_behind_uncommitted_work(
 
 def test_membership_is_applied_beneath_an_open_transaction(cluster: Cluster) -> None:
     cluster.begin("INSERT INTO t(b) VALUES ('a')")
-    cluster.log.plain(EntryKind.MEMBERSHIP, b"four")
+    cluster.log.entry(EntryKind.MEMBERSHIP, b"four")
     cluster.commit()
     assert cluster.leader.machine.membership == b"four"
     cluster.propose(session=SESSION, sequence=1)
@@ -415,7 +415,7 @@ def _act(cluster: Cluster, action: str, session: dict[str, int]) -> None:
     if action.startswith("commit"):
         cluster.commit(1 if action == "commit one" else None)
     elif action == "no-op":
-        cluster.log.plain(EntryKind.NOOP)
+        cluster.log.entry(EntryKind.NOOP)
     elif is_open and action == "propose":
         cluster.propose(**session)
     elif is_open and action == "roll back":
@@ -459,6 +459,6 @@ def test_interrupted_query_spares_earlier_write_of_a_session(harness: Harness) -
         script, clock_ms=0, seed=0, check=lambda: next(iter(timeouts), None)
     )
     assert command is not None
-    results = harness.batch(earlier, log.plain(EntryKind.COMMAND, command.payload))
+    results = harness.batch(earlier, log.entry(EntryKind.COMMAND, command.payload))
     assert results == [Done(1, 1), TIMED_OUT]
     assert harness.rows("SELECT * FROM kept") == [(1,)]

@@ -1,4 +1,4 @@
-"""Plain reads run in the event loop, in small batches that let other work run in between."""
+"""Quick reads run in the event loop, in small batches that let other work run in between."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELE
 FOREVER = ENDLESS + " WHERE i < 0"
 
 
-async def test_plain_read_runs_inline(tmp_path: Path) -> None:
+async def test_quick_read_runs_inline(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         await node.rows("SELECT 1")  # The first read loads the schema.
         _, future = node.ask("SELECT 1")

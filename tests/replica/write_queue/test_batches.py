@@ -80,8 +80,8 @@ def test_failure_is_reported_only_after_it_is_committed(leader: ReplicaHarness) 
     assert reply.failed
 
 
-@only_path("plain")
-def test_only_plain_writes_execute_in_the_event_loop(leader: ReplicaHarness) -> None:
+@only_path("inline")
+def test_only_inline_writes_execute_in_the_event_loop(leader: ReplicaHarness) -> None:
     update = "UPDATE t SET y = zeroblob(?)"
     for sql in (INSERT, update) * 2:
         leader.wrote(sql, 1)
@@ -92,7 +92,7 @@ def test_only_plain_writes_execute_in_the_event_loop(leader: ReplicaHarness) -> 
         leader.settle()
 
 
-@only_path("general")
+@only_path("slow")
 def test_read_does_not_wait_for_long_write_or_membership_change_behind_it(
     leader: ReplicaHarness,
 ) -> None:
@@ -108,7 +108,7 @@ def test_read_does_not_wait_for_long_write_or_membership_change_behind_it(
     assert (writing.done.changes, changed) == (1, [None])
 
 
-@only_path("general")
+@only_path("slow")
 def test_batch_of_abandoned_writes_leaves_no_transaction_open(leader: ReplicaHarness) -> None:
     reply = leader.write(INSERT, 1, cancelled=True)
     leader.settle()
@@ -116,7 +116,7 @@ def test_batch_of_abandoned_writes_leaves_no_transaction_open(leader: ReplicaHar
     assert not leader.io.machine.in_transaction
 
 
-@only_path("general")
+@only_path("slow")
 def test_write_that_times_out_while_executing_is_not_logged(leader: ReplicaHarness) -> None:
     last = leader.node.log.last
     leader.io.database_paused = True
@@ -129,7 +129,7 @@ def test_write_that_times_out_while_executing_is_not_logged(leader: ReplicaHarne
 
 
 @pytest.mark.parametrize("has_executed", [False, True])
-@only_path("general")
+@only_path("slow")
 def test_leadership_lost_before_proposal_rejects_the_batch(
     leader: ReplicaHarness, has_executed: bool
 ) -> None:
@@ -149,7 +149,7 @@ def test_leadership_lost_before_proposal_rejects_the_batch(
 @pytest.mark.parametrize(
     ("is_transfer", "expected"), [(False, ErrorCode.OUTCOME_UNKNOWN), (True, ErrorCode.NOT_LEADER)]
 )
-@only_path("general")
+@only_path("slow")
 def test_executing_write_is_suspected_of_causing_an_election(
     leader: ReplicaHarness, is_transfer: bool, expected: ErrorCode
 ) -> None:

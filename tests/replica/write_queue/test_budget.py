@@ -8,25 +8,25 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine.writes import plain
-from raftsql.engine.writes.plain import PENALTY_RUNS
+from raftsql.engine.writes import inline
+from raftsql.engine.writes.inline import PENALTY_RUNS
 from raftsql.sql.commands import ErrorCode
-from raftsql.sql.cost import MAX_PLAIN_SECONDS, MAX_PLAIN_STEPS, MAX_PLAIN_VALUE_BYTES
-from tests.support.engine import is_plain
+from raftsql.sql.cost import MAX_INLINE_SECONDS, MAX_INLINE_STEPS, MAX_INLINE_VALUE_BYTES
+from tests.support.engine import is_inline
 from tests.support.replica_harness import ReplicaHarness
 
 UPDATE = "UPDATE t SET y = abs(y) + 1 WHERE x < 100"
 INSERT = "INSERT INTO log SELECT max(length(y)) FROM t"
 LOG = "INSERT INTO log VALUES (0)"
 
-TOO_SLOW_MS = int(MAX_PLAIN_SECONDS * 1000) + 1
+TOO_SLOW_MS = int(MAX_INLINE_SECONDS * 1000) + 1
 
 MANY_ROWS = (
-    f"WITH n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n LIMIT {MAX_PLAIN_STEPS // 3})"
+    f"WITH n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n LIMIT {MAX_INLINE_STEPS // 3})"
     " INSERT INTO t SELECT i, 10 FROM n"
 )
-LARGE_VALUE = f"INSERT INTO t VALUES (2, hex(zeroblob({MAX_PLAIN_VALUE_BYTES})))"
-LARGE_BLOB = f"x'{'00' * (MAX_PLAIN_VALUE_BYTES + 1)}'"
+LARGE_VALUE = f"INSERT INTO t VALUES (2, hex(zeroblob({MAX_INLINE_VALUE_BYTES})))"
+LARGE_BLOB = f"x'{'00' * (MAX_INLINE_VALUE_BYTES + 1)}'"
 
 
 class Calls:
@@ -59,13 +59,13 @@ class Calls:
 
 @pytest.fixture
 def calls(single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> Calls:
-    monkeypatch.setattr(plain, "CHECK_STEPS", 4)  # Notice even a single slow row.
+    monkeypatch.setattr(inline, "CHECK_STEPS", 4)  # Notice even a single slow row.
     return Calls(single_node)
 
 
 @pytest.fixture
 def node(single_node: ReplicaHarness, calls: Calls) -> ReplicaHarness:
-    """Return a leader that knows the statements to be plain. `t` has the row (1, 0)."""
+    """Return a leader that knows the statements to run inline. `t` has the row (1, 0)."""
     single_node.wrote("CREATE TABLE log (n)")
     single_node.wrote("INSERT INTO t VALUES (1, 0)")
     for is_concurrent in False, True:
@@ -84,7 +84,7 @@ def test_batch_keeps_its_order(node: ReplicaHarness, growth: str, length: int) -
     node.settle()
     assert [reply.done.last_insert_rowid for reply in replies] == [1, 2, 3]
     assert node.rows("SELECT n FROM log") == [[0], [length], [0]]
-    assert not is_plain(node.io.machine, INSERT)
+    assert not is_inline(node.io.machine, INSERT)
 
 
 def test_slow_statement_leaves_event_loop_for_a_while(node: ReplicaHarness, calls: Calls) -> None:
@@ -208,7 +208,7 @@ def test_commit_replays_in_event_loop_only_within_budget(
 def test_large_blob_constant_is_stored(node: ReplicaHarness, definition: str, sql: str) -> None:
     node.wrote(definition)
     for _ in range(3):
-        assert node.wrote(f"{sql} RETURNING length(b)").rows == [[MAX_PLAIN_VALUE_BYTES + 1]]
+        assert node.wrote(f"{sql} RETURNING length(b)").rows == [[MAX_INLINE_VALUE_BYTES + 1]]
 
 
 def test_large_default_is_part_of_digest(node: ReplicaHarness) -> None:
@@ -232,7 +232,7 @@ def test_limit_that_causes_another_error_fails_no_statement(node: ReplicaHarness
     The text is too long for APSW's cache, so every run compiles it. SQLite then exceeds the limit
     with the name `alias.column`, and reports "no such table: d".
     """
-    column, alias = (letter * (MAX_PLAIN_VALUE_BYTES // 2) for letter in "ab")
+    column, alias = (letter * (MAX_INLINE_VALUE_BYTES // 2) for letter in "ab")
     node.wrote(f"CREATE TABLE w ({column})")
     node.wrote(f"CREATE VIEW v AS SELECT 1 FROM t, (w {alias} JOIN log)")
     sql = f"WITH d AS (SELECT 1) /* {alias} */ INSERT INTO log SELECT 1 FROM v, d"
@@ -288,7 +288,9 @@ def test_time_limit_covers_statements_with_few_steps(node: ReplicaHarness) -> No
 
     def run_slowly(_: object, sql: str, __: object) -> bool:
         if sql.startswith("INSERT INTO log"):
-            runs.append(machine.connection.limit(apsw.SQLITE_LIMIT_LENGTH) == MAX_PLAIN_VALUE_BYTES)
+            runs.append(
+                machine.connection.limit(apsw.SQLITE_LIMIT_LENGTH) == MAX_INLINE_VALUE_BYTES
+            )
             node.io.now += TOO_SLOW_MS
         return True
 

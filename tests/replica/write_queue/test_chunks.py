@@ -228,7 +228,7 @@ def test_membership_between_chunks_is_stored(
 
 
 @BOTH_PATHS
-@only_path("plain")
+@only_path("inline")
 def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
     leader: ReplicaHarness, follower: StateMachine
 ) -> None:

@@ -11,7 +11,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.statements.runner import Statements
 from raftsql.engine.transactions import concurrent
 from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES
-from raftsql.engine.writes.plain import PlainPath
+from raftsql.engine.writes.inline import InlinePath
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.scheduler import (
@@ -123,16 +123,16 @@ def test_trial_leaves_nothing_behind(node: ReplicaHarness) -> None:
     assert node.rows("SELECT count(*) FROM t") == [[3]]
 
 
-@only_path("plain")
-def test_plain_trial_repeats_savepoint_statements(node: ReplicaHarness) -> None:
+@only_path("inline")
+def test_inline_trial_repeats_savepoint_statements(node: ReplicaHarness) -> None:
     query = "SELECT max(x) FROM t"
     client = started(node, INSERT, 'SAVEPOINT "s1"', INSERT, 'ROLLBACK TO SAVEPOINT "s1"')
     node.io.on_database = None  # type: ignore[method-assign] # Nothing needs the writer thread.
     assert client.execute(query).done.rows == [[2]]
 
 
-@only_path("plain")
-def test_plain_trial_repeats_only_writes_it_could_observe(node: ReplicaHarness) -> None:
+@only_path("inline")
+def test_inline_trial_repeats_only_writes_it_could_observe(node: ReplicaHarness) -> None:
     client, stats = started(node, INSERT, "SELECT 1"), node.replica.scheduler.concurrency
     before = stats.replayed_statements
     assert client.execute("UPDATE other SET z = 1").done
@@ -325,7 +325,7 @@ def test_falls_back_to_write_lock(
     assert node.replica.scheduler.concurrency.fallbacks == 1
 
 
-@only_path("general")
+@only_path("slow")
 def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     """Every trial would reopen the connection."""
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
@@ -335,7 +335,7 @@ def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     assert client.commit().done
 
 
-@only_path("general")
+@only_path("slow")
 def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client, other = (
@@ -354,7 +354,7 @@ def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHa
     assert blocked.done
 
 
-@only_path("general")
+@only_path("slow")
 def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> None:
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client, other = (
@@ -368,7 +368,7 @@ def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> No
     assert node.replica.scheduler.concurrency.fallbacks == 0
 
 
-@only_path("general")
+@only_path("slow")
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
@@ -394,7 +394,7 @@ def make_statements_slow(node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Statements, "run_in_transaction", slow)
 
 
-@only_path("general")
+@only_path("slow")
 def test_slow_statement_keeps_write_lock(
     node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -402,7 +402,7 @@ def test_slow_statement_keeps_write_lock(
     assert started(node, "UPDATE t SET y = 1").state == "idle"
 
 
-@only_path("plain")
+@only_path("inline")
 def test_expensive_statement_is_never_replayed_in_event_loop(
     node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -410,13 +410,13 @@ def test_expensive_statement_is_never_replayed_in_event_loop(
     related = "SELECT y FROM t WHERE x = 1"
     client = started(node, scan)
     inline: list[str] = []
-    run = PlainPath.run
+    run = InlinePath.run
 
-    def record(self: PlainPath, plan: Any, statement: Statement, *arguments: Any) -> Any:
+    def record(self: InlinePath, plan: Any, statement: Statement, *arguments: Any) -> Any:
         inline.append(statement.sql)
         return run(self, plan, statement, *arguments)
 
-    monkeypatch.setattr(PlainPath, "run", record)
+    monkeypatch.setattr(InlinePath, "run", record)
     for sql in unrelated, related:
         assert client.execute(sql).done
     assert client.commit().done
@@ -490,7 +490,7 @@ def test_leader_change_during_commit_applies_all_or_nothing(
 ) -> None:
     client, above = started(leader, INSERT, INSERT), started(leader, INSERT)
     reply = client.commit()
-    assert bool(above.execute(INSERT).results) is (write_path == "plain")
+    assert bool(above.execute(INSERT).results) is (write_path == "inline")
     leader.lose_leadership()
     index = leader.node.log.last.index + survives
     leader.replicate(command(index, leader.node.term, "INSERT INTO t VALUES (9, 0)", rowid=9))

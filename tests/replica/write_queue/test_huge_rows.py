@@ -1,4 +1,4 @@
-"""Plain statements are slow if their rows are huge. They must not add up in the event loop."""
+"""Inline statements are slow if their rows are huge. They must not add up in the event loop."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Node(RunningReplica):
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     # A pause of this process must not end the budget.
-    monkeypatch.setattr("raftsql.engine.writes.plain.MAX_PLAIN_SECONDS", 1_000)
+    monkeypatch.setattr("raftsql.engine.writes.inline.MAX_INLINE_SECONDS", 1_000)
     async with running(tmp_path, maintenance=False) as started:
         node = Node(started.replica_loop)
         monkeypatch.setattr(
@@ -65,7 +65,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
         for sql in "CREATE TABLE t(a)", INSERT, UPDATE, UPDATE, UPDATE:
             await node.sql(sql)
-        assert node.inline_updates == 1, "the statement is known to be plain after two runs"
+        assert node.inline_updates == 1, "the statement is known to run inline after two runs"
         node.inline_updates = 0
         yield node
 

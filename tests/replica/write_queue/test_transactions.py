@@ -74,7 +74,7 @@ def test_lock_timeout_aborts_transaction(
     assert client.commit().error_code is ErrorCode.TRANSACTION_ABORTED
 
 
-@only_path("general")
+@only_path("slow")
 def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
@@ -92,7 +92,7 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
     assert client.select("SELECT 1").error_code is ErrorCode.TRANSACTION_ABORTED
 
 
-@only_path("general")
+@only_path("slow")
 def test_read_view_has_maximum_age(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
     for _ in range(MAX_READ_VIEW_AGE_MS // UNCONTENDED_IDLE_MS):
@@ -220,7 +220,7 @@ def test_unrelated_write_causes_no_conflict(single_node: ReplicaHarness) -> None
 
 
 @pytest.mark.parametrize("theirs", [1, 2])
-@only_path("plain")
+@only_path("inline")
 def test_reads_are_validated_against_commit_in_flight(leader: ReplicaHarness, theirs: int) -> None:
     """The write lock is released while a commit is replicated, so the next lock holder sees rows
     that are not committed yet.
@@ -323,7 +323,7 @@ def test_proposed_write_causes_conflict(leader: ReplicaHarness) -> None:
     assert reply.error_code is ErrorCode.SERIALIZATION
 
 
-@only_path("general")
+@only_path("slow")
 def test_immediate_takes_lock_even_for_read(single_node: ReplicaHarness) -> None:
     client = single_node.begin(immediate=True)
     assert client.select("SELECT count(*) FROM t").done.rows == [[0]]
@@ -382,7 +382,7 @@ def test_read_waiting_for_lock_can_be_cancelled(leader: ReplicaHarness) -> None:
     assert waiting.state == "aborted"
 
 
-@only_path("general")
+@only_path("slow")
 def test_each_statement_responds_before_next_runs(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
     single_node.io.database_paused = True
@@ -465,7 +465,7 @@ def test_aborted_transaction_repeats_reason(leader: ReplicaHarness) -> None:
         assert "lost leadership" in reply.messages[0]
 
 
-@only_path("general")
+@only_path("slow")
 def test_empty_transaction_commits_without_log_entry(single_node: ReplicaHarness) -> None:
     last = single_node.node.log.last
     assert single_node.begin().commit().done.changes == 0
@@ -474,7 +474,7 @@ def test_empty_transaction_commits_without_log_entry(single_node: ReplicaHarness
     assert not single_node.replica.scheduler.transactions
 
 
-@only_path("general")
+@only_path("slow")
 def test_read_only_commit_with_lock_needs_majority(leader: ReplicaHarness) -> None:
     """Only a majority can confirm that no other leader has written in the meantime."""
     client = leader.begin(immediate=True)
@@ -520,7 +520,7 @@ def test_executemany_keeps_rows_before_failure(leader: ReplicaHarness) -> None:
     assert leader.rows("SELECT y FROM t") == [["a"], ["b"]]
 
 
-@only_path("general")
+@only_path("slow")
 def test_multi_statement_request_sums_changes_or_fails(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
     insert = "INSERT INTO t VALUES (1, 'a')"

@@ -252,13 +252,13 @@ BUGS: dict[str, Patch] = {
         ReadSet, "add", _forgets_reads,
     ),
     "a concurrent transaction commits without comparing its results": (
-        ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._GeneralRunner),
+        ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._SlowRunner),
     ),
-    "a concurrent transaction commits on the plain path without comparing its results": (
-        ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._PlainRunner),
+    "a concurrent transaction commits on the inline path without comparing its results": (
+        ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._InlineRunner),
     ),
-    "a transaction writes on the plain path without validating its reads": (
-        OpenTransaction, "find_changed_plain_read", _compares_nothing,
+    "a transaction writes on the inline path without validating its reads": (
+        OpenTransaction, "find_changed_read_inline", _compares_nothing,
     ),
     "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
     "a retried write is applied again": (WriteSessions, "lookup", _finds_no_session_result),
