@@ -117,7 +117,9 @@ class LocalReads:
         is_stuck = blockage.repeats - self._excused_repeats >= MAX_BLOCKED_RESTARTS
         if is_stuck and not replica_loop.replica.suspended:
             self._blocked_at = None
-            replica_loop.database.submit(replica_loop.installer.evict_readers, _log, short=False)
+            replica_loop.writer_thread.submit(
+                replica_loop.installer.evict_readers, _log, short=False
+            )
 
 
 def _log(_: None) -> None:

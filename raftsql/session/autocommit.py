@@ -50,7 +50,7 @@ NOTHING = Done(0, 0)
 """The result of a statement that has no effect."""
 
 
-class _Terms(Struct, frozen=True, kw_only=True):
+class _WriteContext(Struct, frozen=True, kw_only=True):
     """What applies to all writes in one message that have the same session and options."""
 
     owns_session: bool
@@ -82,8 +82,8 @@ class Autocommit:
         self._identity = identity
         self._requests = requests
         self._forward = forward
-        self.terms: dict[object, _Terms] = {}
-        """The terms for the current message. The stream clears them when a message arrives."""
+        self.write_contexts: dict[object, _WriteContext] = {}
+        """The contexts for the current message. The stream clears them when a message arrives."""
 
     def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         requests = self._requests
@@ -108,11 +108,11 @@ class Autocommit:
     def _write(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         requests = self._requests
         key = run.session, run.user, run.max_term, run.options
-        if (terms := self.terms.get(key)) is None:
-            terms = self.terms[key] = self._terms_of(run)
+        if (context := self.write_contexts.get(key)) is None:
+            context = self.write_contexts[key] = self._context_of(run)
         kind = _command_kind(admitted)
         reply = Responder(requests, run.id)
-        if not terms.owns_session:
+        if not context.owns_session:
             reply.result(UNKNOWN, 0)
             return
         stored = self._database.state.stored_result(run.session, run.sequence)
@@ -124,43 +124,43 @@ class Autocommit:
                 requests.track(run.id, None, WRITE)
                 reply.result(stored, 0)
                 return
-        if terms.is_fenced or stored is not None:
+        if context.is_fenced or stored is not None:
             self._repeat_result(run, reply)
             return
-        if terms.disk_full is not None and not admitted.frees_space:
-            requests.respond(run.id, terms.disk_full)
+        if context.disk_full is not None and not admitted.frees_space:
+            requests.respond(run.id, context.disk_full)
             return
-        if terms.denial:
-            reply.rejected(ErrorCode.PERMISSION_DENIED, terms.denial)
+        if context.denial:
+            reply.rejected(ErrorCode.PERMISSION_DENIED, context.denial)
             return
         body = b"" if kind is CommandKind.VACUUM else admitted.body
         write = Write(
             kind=kind,
             body=body,
             reply=reply,
-            settings=terms.settings,
+            settings=context.settings,
             session=run.session,
             sequence=run.sequence,
             acknowledged=run.acknowledged,
             deadline_ms=requests.deadline_ms(run.timeout_ms),
             work=admitted.work,
             counters=counters_of(run),
-            options=terms.options,
+            options=context.options,
             may_use_disk_reserve=admitted.frees_space,
             statement=_decoded_body(admitted),
         )
         requests.track(run.id, write, WRITE)
         self._database.write(write)
 
-    def _terms_of(self, run: frames.Run) -> _Terms:
+    def _context_of(self, run: frames.Run) -> _WriteContext:
         identity = self._identity
         database = self._database
         if not identity.may_use_session(run):
-            return _Terms(owns_session=False)
+            return _WriteContext(owns_session=False)
         denial = "" if identity.is_anonymous else identity.write_denial(run)
         # Without a session there is no result to repeat, and a non-writer must not use the log.
         is_fenced = 0 < run.max_term < database.group.term and bool(run.session or not denial)
-        return _Terms(
+        return _WriteContext(
             owns_session=True,
             denial=denial,
             is_fenced=is_fenced,
@@ -231,7 +231,7 @@ def read_of(
         reply=Responder(requests, run.id),
         options=identity.options(run),
         counters=ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
-        token=run.token,
+        bookmark_index=run.token,
         page_rows=run.page_rows,
         deadline_ms=requests.deadline_ms(run.timeout_ms),
         is_forwardable=True,

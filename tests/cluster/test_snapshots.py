@@ -122,7 +122,9 @@ async def test_reuses_snapshot_and_removes_it_when_unused(
 
 async def test_does_not_reuse_snapshot_from_before_repair(pair: LeaderAndFollower) -> None:
     before = await pair.snapshot()
-    await pair.leader.replica_loop.database.run(pair.leader.replica_loop.installer.reopen_database)
+    await pair.leader.replica_loop.writer_thread.run(
+        pair.leader.replica_loop.installer.reopen_database
+    )
     assert await pair.snapshot() is not before
     assert pair.metrics.snapshots_taken == 2
 

@@ -205,14 +205,14 @@ def _barrier_keeps_bookmark() -> None:
 def _spread_read_skips_bookmark() -> None:
     from raftsql.replica.requests import PendingReads, Read
 
-    original = PendingReads.take
+    original = PendingReads.enqueue
 
     def take(self: PendingReads, read: Read) -> None:
         if read.wait_deadline_ms:
-            read.token = 0
+            read.bookmark_index = 0
         original(self, read)
 
-    _replace(PendingReads, "take", take)
+    _replace(PendingReads, "enqueue", take)
 
 
 BUGS: Final = {

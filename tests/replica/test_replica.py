@@ -152,7 +152,9 @@ def test_removed_node_rejects_reads(leader: ReplicaHarness) -> None:
 def test_removal_rejects_waiting_reads(leader: ReplicaHarness) -> None:
     """A removed node never receives the entries that its pending reads are waiting for."""
     leader.lose_leadership(leader=3)
-    waiting = leader.read("SELECT 1", Consistency.SESSION, token=leader.node.log.last.index + 9)
+    waiting = leader.read(
+        "SELECT 1", Consistency.SESSION, bookmark_index=leader.node.log.last.index + 9
+    )
     leader.pump()
     assert waiting.response_count == 0
     leader.receive(Removed(leader.node.term), source=3)
@@ -317,6 +319,6 @@ def test_read_ends_deferred_apply_on_follower(make_harness: HarnessFactory) -> N
         prev = follower.node.log.last
         follower.receive(Append(5, prev, [noop(index, 5)], commit=index, read_sequence=9), 3)
     assert follower.node.log.applied < 4
-    read = follower.read("SELECT 1", Consistency.SESSION, token=4)
+    read = follower.read("SELECT 1", Consistency.SESSION, bookmark_index=4)
     follower.pump()
     assert read.rows == [[1]]

@@ -102,12 +102,12 @@ async def test_compaction_is_overdue_only_after_a_long_write(server: NodeServer)
     loop = loop_of(server)
     loop.log_compaction.limits = LogLimits(max_entries=0)
     migration = threading.Event()
-    loop.database.submit(migration.wait, Mock(), short=False)
+    loop.writer_thread.submit(migration.wait, Mock(), short=False)
     try:
         assert not overdue_after(server, 600)
     finally:
         migration.set()
-    await until(lambda: loop.database.is_idle)
+    await until(lambda: loop.writer_thread.is_idle)
     assert not overdue_after(server, 5)
     assert overdue_after(server, 10) == {"log_compaction"}
     await loop.log_compaction.compact()

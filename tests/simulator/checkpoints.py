@@ -157,7 +157,7 @@ class Simulation(CheckpointedNode):
         raise AssertionError("a gap has not ended")
 
     def transaction(self, most_ticks: int) -> Activity:
-        read = Read("SELECT n FROM t", None, Outcome(), hold=lambda view: view)
+        read = Read("SELECT n FROM t", None, Outcome(), keep_view=lambda view: view)
         yield from self.start_read(read)
         yield from self.wait(most_ticks)
         try:

@@ -141,7 +141,7 @@ class Readers:
     def run(self, read: Read) -> Page | Failed:
         """Run a read and return its first page directly, instead of sending it to the read's
         `Reply`."""
-        if not (read.view or read.hold):
+        if not (read.view or read.keep_view):
             try:
                 (result,) = with_schema(self.inline.read_inline, [read], inf)
             except ReadBusy as error:
@@ -159,7 +159,7 @@ class Readers:
 
     def open_read_view(self) -> ReadView:
         """Open and return a read view without running a query."""
-        read = Read("", None, Outcome(), hold=lambda view: view)
+        read = Read("", None, Outcome(), keep_view=lambda view: view)
         self.pool.submit(read)
         assert read.view is not None
         return read.view

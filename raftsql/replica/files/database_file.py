@@ -56,7 +56,7 @@ def replace_wal_index(machine: StateMachine) -> None:
     The state machine must have this process's only connection to the database. The leader replays
     its uncommitted work afterward, when it needs that work again.
     """
-    machine.uncommitted.unwind()
+    machine.uncommitted.roll_back_sqlite()
     with machine.guard, machine.disconnected():
         sibling_path(machine.path, "-shm").unlink(missing_ok=True)
         _link_wal(machine.path)

@@ -119,7 +119,7 @@ def test_changed_settings_survive_replay_of_open_transaction(leader: Harness) ->
     transaction = leader.machine.begin_transaction(DEFAULT)
     execute(transaction, "ALTER TABLE a RENAME TO a2")
     transaction.change_settings(DEFAULT | Settings.LEGACY_ALTER_TABLE)
-    leader.machine.uncommitted.unwind()
+    leader.machine.uncommitted.roll_back_sqlite()
     execute(transaction, "ALTER TABLE b RENAME TO b2")
     leader.commit(transaction)
     ((sql,),) = leader.rows("SELECT sql FROM sqlite_schema WHERE name = 'v'")

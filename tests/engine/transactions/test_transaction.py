@@ -211,7 +211,7 @@ def test_inserting_parent_of_orphan_rows_commits(pair: Pair) -> None:
     pair.run(first, "INSERT INTO p VALUES (1)")
     entry = log.commit(first)
     second = pair.leader.machine.begin_transaction(ON)
-    pair.leader.machine.uncommitted.unwind()
+    pair.leader.machine.uncommitted.roll_back_sqlite()
     pair.run(second, "INSERT INTO c VALUES (9)")
     assert commit_error(second) == Failed(ErrorCode.SQL, 787, "FOREIGN KEY constraint failed")
     second.roll_back()

@@ -213,7 +213,7 @@ def test_leader_returns_large_result_of_a_write_that_it_has_to_replay(harness: H
         "INSERT INTO t VALUES (1) RETURNING zeroblob(99999)", on=harness.machine
     )
     assert len(entry.payload) < 1000
-    harness.machine.uncommitted.unwind()
+    harness.machine.uncommitted.roll_back_sqlite()
     assert harness.apply(entry).rows == [[bytes(99999)]]
 
 
@@ -316,7 +316,7 @@ def test_counters_survive_statements_that_are_not_logged(
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     for sql in (GAIN_ROW, "INSERT INTO missing VALUES (1)", "SELECT json('{')"):
         execute(transaction, sql)
-    harness.machine.uncommitted.unwind()
+    harness.machine.uncommitted.roll_back_sqlite()
     execute(transaction, "INSERT INTO other VALUES (last_insert_rowid() || changes())")
     harness.commit(transaction)
     follower.batch(*harness.log.entries)
@@ -329,7 +329,7 @@ def test_transaction_that_the_leader_cannot_repeat_is_aborted(harness: Harness) 
     harness.machine.connection.create_scalar_function("pi", lambda: next(numbers), 0)
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     execute(transaction, "INSERT INTO t VALUES (pi())")
-    harness.machine.uncommitted.unwind()
+    harness.machine.uncommitted.roll_back_sqlite()
     assert execute(transaction, "SELECT 1") == ABORTED
     assert harness.sql("INSERT INTO t VALUES (1)") == Done(1, 1)
 

@@ -63,7 +63,7 @@ class Cluster:
 
     def write(self, body: Any, **header: Any) -> Any:
         """Execute an autocommit write, and return the result that its client will get."""
-        assert self.uncommitted.has_room
+        assert self.uncommitted.can_extend_batch
         body = Statement(body) if isinstance(body, str) else body
         self.log.write(body, on=self.leader.machine, checks=20, **header)
         return decode_result(self.uncommitted.executed[-1].result)
@@ -178,7 +178,7 @@ def test_failed_write_is_logged_without_statement_and_spares_its_batch(
     failed = cluster.write(FAILING[name], session=SESSION, sequence=1)
     assert isinstance(failed, Failed)
     assert statements_in(cluster.in_flight[-1]) == 0
-    if not cluster.uncommitted.has_room:
+    if not cluster.uncommitted.can_extend_batch:
         cluster.commit()
     cluster.write("INSERT INTO t(b) VALUES ('after')")
     assert cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) == failed
@@ -202,7 +202,7 @@ def test_failed_write_ends_its_batch_only_if_sqlite_has_rolled_back(
     for value in (1, 2, 3):
         assert isinstance(cluster.write(Statement(sql, [value])), Done)
     assert isinstance(cluster.write(Statement(sql, [wrong])), Failed)
-    assert cluster.uncommitted.has_room is not ends_batch
+    assert cluster.uncommitted.can_extend_batch is not ends_batch
     assert len(cluster.rows("SELECT a FROM keyed UNION ALL SELECT a FROM child")) == 3
 
 
@@ -366,7 +366,7 @@ def test_command_of_another_leader_aborts_the_open_transaction(cluster: Cluster)
     assert cluster.rows("SELECT a FROM u") == ["new leader"]
 
 
-def test_deferred_key_is_checked_after_unwinding(cluster: Cluster) -> None:
+def test_deferred_key_is_checked_after_sqlite_rollback(cluster: Cluster) -> None:
     cluster.begin("INSERT INTO u VALUES (1)")
     cluster.propose()
     cluster.begin("INSERT INTO child VALUES (99)")
@@ -411,7 +411,9 @@ ACTIONS = ["begin", "propose", "roll back", "commit", "commit one", "no-op"]
 
 def _act(cluster: Cluster, action: str, session: dict[str, int]) -> None:
     uncommitted, is_open = cluster.uncommitted, cluster.open is not None
-    may_start = uncommitted.has_room and not cluster.leader.machine.statements.state.wrote_virtual
+    may_start = (
+        uncommitted.can_extend_batch and not cluster.leader.machine.statements.state.wrote_virtual
+    )
     if action.startswith("commit"):
         cluster.commit(1 if action == "commit one" else None)
     elif action == "no-op":
@@ -424,7 +426,7 @@ def _act(cluster: Cluster, action: str, session: dict[str, int]) -> None:
         cluster.begin()
     elif is_open and action in STATEMENTS:
         cluster.run(action)
-    elif action in STATEMENTS and uncommitted.has_room:
+    elif action in STATEMENTS and uncommitted.can_extend_batch:
         cluster.write(action, **session)
 
 

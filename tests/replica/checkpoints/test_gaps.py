@@ -28,7 +28,7 @@ class Node(CheckpointedNode):
     largest_wal = 0
 
     def begin(self) -> Read:
-        read = Read("SELECT n FROM t", None, Outcome(), hold=lambda view: view)
+        read = Read("SELECT n FROM t", None, Outcome(), keep_view=lambda view: view)
         self.readers.pool.submit(read)
         return read
 

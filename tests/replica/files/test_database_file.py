@@ -37,12 +37,12 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
         with closing(open_connection(loop.stores.database, ConnectionKind.SERVICE)) as other:
 
             def take_write_lock() -> None:  # One job, so that no apply can run in between.
-                loop.machine.uncommitted.unwind()
+                loop.machine.uncommitted.roll_back_sqlite()
                 other.execute("BEGIN IMMEDIATE")
 
             if is_proposed:
                 transaction.commit(commit)
-            await loop.database.run(take_write_lock)
+            await loop.writer_thread.run(take_write_lock)
             if not is_proposed:
                 transaction.commit(commit)
             loop.wake()

@@ -121,9 +121,9 @@ def test_follower_accepts_lease_unless_a_quorum_read_waits(
 def test_session_read_waits_only_for_its_bookmark(leader: ReplicaHarness) -> None:
     harness = follower(leader)
     last = harness.node.log.last.index
-    now = harness.read(COUNT, Consistency.SESSION, token=last)
+    now = harness.read(COUNT, Consistency.SESSION, bookmark_index=last)
     assert now.rows == [[0]]
-    later = harness.read(COUNT, Consistency.SESSION, token=last + 1)
+    later = harness.read(COUNT, Consistency.SESSION, bookmark_index=last + 1)
     harness.pump()
     assert later.response_count == 0
     harness.replicate(command(last + 1, harness.node.term, "INSERT INTO t DEFAULT VALUES"))
@@ -221,7 +221,7 @@ def test_read_is_rejected_if_leader_is_unreachable(leader: ReplicaHarness) -> No
 def test_read_times_out(leader: ReplicaHarness, level: Consistency) -> None:
     leader.advance(500)
     leader.io.sent.clear()
-    reply = leader.read(COUNT, level, token=1 << 40, deadline_ms=leader.now + 100)
+    reply = leader.read(COUNT, level, bookmark_index=1 << 40, deadline_ms=leader.now + 100)
     leader.advance(99)
     assert reply.response_count == 0
     leader.advance(1)
@@ -233,7 +233,7 @@ def test_read_times_out(leader: ReplicaHarness, level: Consistency) -> None:
 
 def test_wait_for_bookmark_beyond_the_log_is_limited(leader: ReplicaHarness) -> None:
     leader.advance(1)
-    reply = leader.read(COUNT, Consistency.SESSION, token=1 << 40)
+    reply = leader.read(COUNT, Consistency.SESSION, bookmark_index=1 << 40)
     leader.replica.reads.expire(leader.now + requests.MAX_BOOKMARK_WAIT_MS)
     assert reply.response_count == 0
     leader.replica.reads.expire(leader.now + requests.MAX_BOOKMARK_WAIT_MS + 1)
@@ -243,7 +243,7 @@ def test_wait_for_bookmark_beyond_the_log_is_limited(leader: ReplicaHarness) -> 
 
 def test_follower_returns_waiting_read_once_it_has_lost_the_leader(leader: ReplicaHarness) -> None:
     harness = follower(leader)
-    reply = harness.read(COUNT, Consistency.SESSION, token=1 << 40, is_forwardable=True)
+    reply = harness.read(COUNT, Consistency.SESSION, bookmark_index=1 << 40, is_forwardable=True)
     harness.advance(50)
     assert reply.response_count == 0
     for _ in range(60):
@@ -256,7 +256,7 @@ def test_spread_read_stops_waiting_for_lagging_follower(
     leader: ReplicaHarness, level: Consistency
 ) -> None:
     harness = follower(leader)
-    reply = harness.read(COUNT, level, token=1 << 40, wait_deadline_ms=harness.now + 100)
+    reply = harness.read(COUNT, level, bookmark_index=1 << 40, wait_deadline_ms=harness.now + 100)
     harness.pump()
     harness.advance(99)
     assert reply.response_count == 0
@@ -276,7 +276,7 @@ def test_stop_rejects_every_read_once(leader: ReplicaHarness) -> None:
     requested = leader.read(COUNT, Consistency.QUORUM)
     leader.pump()
     queued = leader.read(COUNT, Consistency.QUORUM)
-    waiting = leader.read(COUNT, Consistency.SESSION, token=1 << 40)
+    waiting = leader.read(COUNT, Consistency.SESSION, bookmark_index=1 << 40)
     leader.replica.stop()
     late = leader.read(COUNT, Consistency.QUORUM)
     for reply in (requested, queued, waiting, late):

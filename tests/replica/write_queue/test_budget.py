@@ -127,7 +127,7 @@ def test_timeout_limits_replay_that_is_slower_than_expected(
     client = node.begin()
     for _ in range(10):
         assert client.execute(UPDATE).done
-    node.io.machine.uncommitted.spent(spent_seconds)
+    node.io.machine.uncommitted.record_duration(spent_seconds)
     calls.duration_ms = TOO_SLOW_MS
     reply = client.execute(UPDATE, timeout_ms=3 * TOO_SLOW_MS)
     if times_out:

@@ -127,7 +127,7 @@ def test_trial_leaves_nothing_behind(node: ReplicaHarness) -> None:
 def test_inline_trial_repeats_savepoint_statements(node: ReplicaHarness) -> None:
     query = "SELECT max(x) FROM t"
     client = started(node, INSERT, 'SAVEPOINT "s1"', INSERT, 'ROLLBACK TO SAVEPOINT "s1"')
-    node.io.on_database = None  # type: ignore[method-assign] # Nothing needs the writer thread.
+    node.io.submit_to_writer = None  # type: ignore[method-assign] # Nothing needs the writer thread.
     assert client.execute(query).done.rows == [[2]]
 
 

@@ -62,7 +62,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
             "raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock
         )
         create_function = node.replica_loop.machine.connection.create_scalar_function
-        await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
+        await node.replica_loop.writer_thread.run(lambda: create_function("abs", node.abs, 1))
         for sql in "CREATE TABLE t(a)", INSERT, UPDATE, UPDATE, UPDATE:
             await node.sql(sql)
         assert node.inline_updates == 1, "the statement is known to run inline after two runs"
@@ -91,7 +91,9 @@ async def test_event_loop_runs_between_pipelined_statements(node: Node) -> None:
 async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> None:
     node.update_seconds = 0.005
     transaction = await node.update_in(Mode.IMMEDIATE, 100)
-    await node.replica_loop.database.run(node.replica_loop.machine.uncommitted.unwind)
+    await node.replica_loop.writer_thread.run(
+        node.replica_loop.machine.uncommitted.roll_back_sqlite
+    )
     await node.commit(transaction)
     assert node.clock == pytest.approx(200 * 0.005)
     assert node.inline_updates == 100

@@ -33,7 +33,7 @@ def entry(index: int, term: int) -> Entry:
 def propose(pending: PendingWrites, *writes: Write, first: int = 5, term: int = 2) -> None:
     for write in writes:
         pending.enqueue(write)
-    batch = pending.take(max_entries=100, max_bytes=1 << 20)
+    batch = pending.take_batch(max_entries=100, max_bytes=1 << 20)
     pending.proposed(batch, Proposed(first, term))
 
 
@@ -42,8 +42,8 @@ def test_writes_are_taken_in_arrival_order() -> None:
     writes = [make_write() for _ in range(5)]
     for write in writes:
         pending.enqueue(write)
-    assert pending.take(max_entries=3, max_bytes=100) == writes[:3]
-    assert pending.take(max_entries=3, max_bytes=100) == writes[3:]
+    assert pending.take_batch(max_entries=3, max_bytes=100) == writes[:3]
+    assert pending.take_batch(max_entries=3, max_bytes=100) == writes[3:]
 
 
 def test_batch_is_limited_in_bytes_but_never_empty() -> None:
@@ -52,7 +52,7 @@ def test_batch_is_limited_in_bytes_but_never_empty() -> None:
         pending.enqueue(make_write(b"x" * size))
     sizes = []
     while pending.queued:
-        batch = pending.take(max_entries=100, max_bytes=8)
+        batch = pending.take_batch(max_entries=100, max_bytes=8)
         sizes.append([len(w.body) for w in batch])
     assert sizes == [[100], [4, 4], [4]]
 
@@ -73,7 +73,7 @@ def test_queued_bytes_are_limited_and_released(monkeypatch: pytest.MonkeyPatch) 
     late = make_write(b"x" * 8)
     pending.enqueue(late)
     assert reply_of(late).error_code is ErrorCode.OVERLOADED
-    pending.take(max_entries=9, max_bytes=99)
+    pending.take_batch(max_entries=9, max_bytes=99)
     again = make_write(b"x" * 8)
     pending.enqueue(again)
     assert reply_of(again).response_count == 0
@@ -264,7 +264,7 @@ def test_observer_sees_each_stage_once() -> None:
         (requests.RequestStage.PROPOSED, 6),
         (requests.RequestStage.COMMITTED, 0),
     ]
-    assert pending.watched == []
+    assert pending.traced == []
 
 
 def test_observer_sees_no_commit_after_leadership_loss() -> None:

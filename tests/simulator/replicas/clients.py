@@ -355,7 +355,7 @@ class Client:
                     [key],
                     request,
                     options=StatementOptions(consistency=level, max_staleness_ms=max_staleness_ms),
-                    token=self.token,
+                    bookmark_index=self.token,
                     deadline_ms=_now(request) + DEADLINE_MS,
                 )
             )

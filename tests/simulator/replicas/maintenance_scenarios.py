@@ -106,7 +106,7 @@ def replay_slowly_during_handover(sim: ReplicaSimulation) -> None:
     assert handover is not None
     _step_until(sim, lambda: handover.phase is Phase.GRACE, "a successor")
     successor = sim.processes[handover.successor]
-    successor.on_database(lambda: None, short=False, duration_us=350 * MS)
+    successor.submit_to_writer(lambda: None, short=False, duration_us=350 * MS)
     sim.advance(100)
     leader.post(leader.incarnation, blocker.rollback)
 
