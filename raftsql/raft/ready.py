@@ -140,7 +140,7 @@ class PeerStatus(NamedTuple):
     last_contact_ms: int
     round_trip_ms: int | None
     impairment: Impairment
-    lacks_room: bool
+    is_disk_low: bool
 
     @property
     def is_stuck(self) -> bool:

@@ -23,8 +23,8 @@ class PendingSaves:
     """
 
     __slots__ = (
-        "issued", "done", "ends", "state_in", "pending_save", "_unsaved_first", "_reset",
-        "_reset_in", "_begun",
+        "issued", "done", "ends", "hard_state_save", "pending_save", "_unsaved_first", "_reset",
+        "_reset_save", "_begun",
     )  # fmt: skip
 
     def __init__(self, *, unsaved_first: int) -> None:
@@ -38,7 +38,7 @@ class PendingSaves:
         """The number of the latest durable save."""
         self.ends: deque[tuple[int, int]] = deque()
         """The (save number, last log index) of each save in flight, excluding truncated saves."""
-        self.state_in = 0
+        self.hard_state_save = 0
         """The number of the save that contains the current term and vote."""
         self.pending_save = 0
         """The number of the save that makes the current term, vote and whole log durable."""
@@ -46,13 +46,13 @@ class PendingSaves:
         """The index of the first entry that is not part of any save yet."""
         self._reset: Position | None = None
         """The position to which the next save resets the journal."""
-        self._reset_in = 0
+        self._reset_save = 0
         """The number of the latest save that resets the journal."""
         self._begun: deque[tuple[int, int]] = deque()
         """The number and start time of each save in flight."""
 
     def state_changed(self) -> None:
-        self.state_in = self.pending_save = self.issued + 1
+        self.hard_state_save = self.pending_save = self.issued + 1
 
     def probe(self) -> None:
         """Request a save, even if there is nothing to save."""
@@ -70,7 +70,7 @@ class PendingSaves:
 
     def reset_log(self, base: Position) -> None:
         """Record that a snapshot has replaced the log, whose base is now `base`."""
-        self._reset, self._reset_in = base, self.issued + 1
+        self._reset, self._reset_save = base, self.issued + 1
         self.pending_save = self.issued + 1
         self._unsaved_first = base.index + 1
         self.ends.clear()
@@ -82,7 +82,7 @@ class PendingSaves:
         if first <= last:
             entries = log.slice(first, last, max_bytes=1 << 62, max_entries=1 << 62)
             assert entries[-1].index == last, "unsaved entries must be in memory"
-        state = HardState(term, vote) if self.state_in > self.issued else None
+        state = HardState(term, vote) if self.hard_state_save > self.issued else None
         self.issued += 1
         self.pending_save = self.issued
         save = Save(self.issued, state, entries, self._reset)
@@ -109,7 +109,7 @@ class PendingSaves:
     @property
     def reset_is_durable(self) -> bool:
         """Whether the journal has been durably reset to the latest installed snapshot."""
-        return self._reset_in <= self.done
+        return self._reset_save <= self.done
 
     def age_ms(self, now: int) -> int:
         """Return the age of the oldest save in flight, or 0."""

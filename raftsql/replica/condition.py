@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
-from raftsql.raft.fitness import Room
+from raftsql.raft.fitness import FreeSpace
 from raftsql.raft.interface import ReportInputs
 from raftsql.raft.messages import Impairment
 
@@ -13,16 +13,16 @@ from raftsql.raft.messages import Impairment
 class Limitation(Enum):
     """A fact about the replica that the Raft core can't measure."""
 
-    NEEDS_REPAIR = auto()
-    VACUUMING = auto()
+    STUCK = auto()
+    VACUUM = auto()
     AWAITS_FILE = auto()
     """The file of a committed restore has not arrived."""
     STOPPING = auto()
 
 
 _IMPAIRMENTS: Final = {
-    Limitation.NEEDS_REPAIR: Impairment.STUCK,
-    Limitation.VACUUMING: Impairment.PAUSED,
+    Limitation.STUCK: Impairment.STUCK,
+    Limitation.VACUUM: Impairment.VACUUM,
     Limitation.AWAITS_FILE: Impairment.BEHIND,
     Limitation.STOPPING: Impairment.STOPPING,
 }
@@ -31,7 +31,7 @@ _DESCRIPTIONS: Final = {
     Impairment.NONE: "can serve",
     Impairment.STUCK: "is waiting for a repair",
     Impairment.HUNG_DISK: "has a disk that is not responding",
-    Impairment.PAUSED: "is running VACUUM",
+    Impairment.VACUUM: "is running VACUUM",
     Impairment.SLOW_DISK: "has a disk that is much slower than the other nodes' disks",
     Impairment.BEHIND: "is still applying earlier writes",
     Impairment.STOPPING: "is stopping",
@@ -49,7 +49,7 @@ class Condition:
     def __init__(self, node: ReportInputs) -> None:
         self._node = node
         self._limitations: set[Limitation] = set()
-        self.room = Room.ENOUGH
+        self.space = FreeSpace.ENOUGH
 
     def __contains__(self, limitation: Limitation) -> bool:
         return limitation in self._limitations
@@ -60,11 +60,11 @@ class Condition:
         self._limitations ^= {limitation}
         self._report()
 
-    def set_room(self, room: Room) -> None:
-        if room is not self.room:
-            self.room = room
+    def set_space(self, space: FreeSpace) -> None:
+        if space is not self.space:
+            self.space = space
             self._report()
 
     def _report(self) -> None:
         impairments = [_IMPAIRMENTS[each] for each in self._limitations]
-        self._node.report_condition(min(impairments, default=Impairment.NONE), room=self.room)
+        self._node.report_condition(min(impairments, default=Impairment.NONE), space=self.space)

@@ -88,7 +88,7 @@ class PreferredLeader:
         peer = node.status().peers[target]
         timeout_ms = node.config.election_timeout_ms
         is_near = peer.round_trip_ms is not None and peer.round_trip_ms <= timeout_ms
-        return is_near and not peer.lacks_room
+        return is_near and not peer.is_disk_low
 
     def _is_in_long_write(self) -> bool:
         """Return whether a transfer would waste an autocommit write, such as an index build."""

@@ -124,7 +124,7 @@ class VacuumRound:
         """Return the status of each member, in the order in which the members start."""
         statuses = {}
         for node, peer in sorted(self._node.status().peers.items()):
-            is_running = node in responses and peer.impairment is Impairment.PAUSED
+            is_running = node in responses and peer.impairment is Impairment.VACUUM
             statuses[node] = responses.get(node) or (RUNNING if is_running else _SILENT)
         own = self._replica.vacuum.poll(self.index)
         statuses[self._node.id] = self._own_outcome or own

@@ -41,11 +41,11 @@ def test_no_save_without_changes() -> None:
 def test_hard_state_is_saved_only_when_changed() -> None:
     harness = Harness()
     harness.saves.state_changed()
-    assert harness.saves.state_in == 1
+    assert harness.saves.hard_state_save == 1
     assert harness.taken(term=5).state == HardState(5, 0)
     harness.append(5, 1)
     assert harness.taken(term=5).state is None
-    assert harness.saves.state_in == 1, "the hard state is still the one in the first save"
+    assert harness.saves.hard_state_save == 1, "the hard state is still the one in the first save"
 
 
 def test_pending_save_covers_unsaved_entries() -> None:

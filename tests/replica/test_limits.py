@@ -15,7 +15,7 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.files.vacuum import vacuum
-from raftsql.raft.fitness import Room
+from raftsql.raft.fitness import FreeSpace
 from raftsql.replica.checkpoints.rules import Sample
 from raftsql.replica.condition import Condition
 from raftsql.replica.files import disk_space
@@ -77,7 +77,7 @@ def test_running_write_must_leave_the_reserve(
     disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
-    node = Mock(quorum_lacks_room=False)
+    node = Mock(quorum_lacks_space=False)
     space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = 160 * MIB
     space.refresh(free_page_bytes=0)
@@ -113,7 +113,7 @@ def test_running_write_must_stay_within_its_databases_share(
     disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB + for_journals)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
-    node = Mock(quorum_lacks_room=False)
+    node = Mock(quorum_lacks_space=False)
     space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = 160 * MIB
     space.shares = 4
@@ -127,18 +127,18 @@ def test_running_write_must_stay_within_its_databases_share(
 
 
 @pytest.mark.parametrize(
-    ("reserve", "free", "room"),
+    ("reserve", "free", "expected"),
     [
-        (160, 160, Room.ENOUGH),
-        (160, 80, Room.LITTLE),
-        (160, 79, Room.NONE),
-        (2_000, 128, Room.LITTLE),
-        (2_000, 127, Room.NONE),
-        (0, 0, Room.ENOUGH),
+        (160, 160, FreeSpace.ENOUGH),
+        (160, 80, FreeSpace.LOW),
+        (160, 79, FreeSpace.EXHAUSTED),
+        (2_000, 128, FreeSpace.LOW),
+        (2_000, 127, FreeSpace.EXHAUSTED),
+        (0, 0, FreeSpace.ENOUGH),
     ],
 )
-def test_reports_room_to_raft(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reserve: int, free: int, room: Room
+def test_reports_space_to_raft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reserve: int, free: int, expected: FreeSpace
 ) -> None:
     disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
@@ -146,7 +146,7 @@ def test_reports_room_to_raft(
     space = DiskSpace(tmp_path / "db", node, Condition(node))
     space.min_free_bytes = reserve * MIB
     space.refresh(free_page_bytes=0)
-    assert node.room is room
+    assert node.space is expected
 
 
 def set_wal_size(directory: Path, size: int) -> None:
@@ -195,17 +195,17 @@ def test_wals_at_the_hard_bound_can_all_be_checkpointed(
 
 
 @pytest.mark.parametrize(
-    ("free", "free_pages", "room"),
+    ("free", "free_pages", "expected"),
     [
-        (150, 9, Room.LITTLE),
-        (150, 10, Room.ENOUGH),
-        (80, 5_000, Room.ENOUGH),
-        (79, 5_000, Room.LITTLE),
-        (39, 5_000, Room.NONE),
+        (150, 9, FreeSpace.LOW),
+        (150, 10, FreeSpace.ENOUGH),
+        (80, 5_000, FreeSpace.ENOUGH),
+        (79, 5_000, FreeSpace.LOW),
+        (39, 5_000, FreeSpace.EXHAUSTED),
     ],
 )
 def test_free_pages_count_as_up_to_half_of_the_reserve(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, free_pages: int, room: Room
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, free_pages: int, expected: FreeSpace
 ) -> None:
     disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
@@ -213,7 +213,7 @@ def test_free_pages_count_as_up_to_half_of_the_reserve(
     space = DiskSpace(tmp_path / "db", follower, Condition(follower))
     space.min_free_bytes = 160 * MIB
     space.refresh(free_pages * MIB)
-    assert follower.room is room
+    assert follower.space is expected
     assert space.reserve_bytes == 160 * MIB, "queries and restores can't use free pages"
 
 
@@ -262,7 +262,7 @@ def test_advises_to_delete_rows_only_if_that_can_help(
 ) -> None:
     disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
-    space = DiskSpace(tmp_path / "db", Mock(quorum_lacks_room=True), Mock())
+    space = DiskSpace(tmp_path / "db", Mock(quorum_lacks_space=True), Mock())
     space.min_free_bytes = 160 * MIB
     space.refresh(free_page_bytes=0)
     assert advice in space.problems()[0]

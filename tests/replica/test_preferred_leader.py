@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftsql.raft.fitness import Room
+from raftsql.raft.fitness import FreeSpace
 from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Impairment
 from raftsql.replica.handover import GRACE_MS, MAX_DRAIN_MS, Handover, Phase
@@ -77,11 +77,12 @@ def test_waits_until_preferred_node_has_applied_the_log() -> None:
 
 
 @pytest.mark.parametrize(
-    ("impairment", "room"), [(Impairment.STOPPING, Room.ENOUGH), (Impairment.NONE, Room.LITTLE)]
+    ("impairment", "space"),
+    [(Impairment.STOPPING, FreeSpace.ENOUGH), (Impairment.NONE, FreeSpace.LOW)],
 )
-def test_stopping_or_full_node_does_not_take_over(impairment: Impairment, room: Room) -> None:
+def test_stopping_or_full_node_does_not_take_over(impairment: Impairment, space: FreeSpace) -> None:
     subject = Subject()
-    subject.cluster[3].report_condition(impairment, room=room)
+    subject.cluster[3].report_condition(impairment, space=space)
     subject.cluster.advance(200, stabilize=True)
     assert subject.leader_after(5000, lambda: subject.preferred.offer(3)) == 1
     subject.cluster[3].report_condition(Impairment.NONE)

@@ -390,7 +390,7 @@ async def test_idempotency_key_returns_first_result_when_write_would_be_rejected
         first = await post(ann, "/query", insert, idempotency_key="a")
         assert first == (200, {"changes": 1})
         with monkeypatch.context() as patch:
-            patch.setattr("raftsql.raft.node.Node.quorum_lacks_room", True)
+            patch.setattr("raftsql.raft.node.Node.quorum_lacks_space", True)
             await until(lambda: loop_of(node.host).disk_space.cluster_is_low)
             assert await post(ann, "/query", insert, idempotency_key="a") == first
             assert (await post(ann, "/query", insert, idempotency_key="b"))[0] != 200

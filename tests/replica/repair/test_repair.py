@@ -135,15 +135,15 @@ def test_waits_for_the_data_of_the_last_choice() -> None:
     assert stuck.next_action(Status(2, 14, kept=14), Status(3, 12)) == Fetch([2], 14)
 
 
-@pytest.mark.parametrize(("committed", "is_needed"), [(12, True), (13, False)])
+@pytest.mark.parametrize(("committed", "may_campaign_if_stuck"), [(12, True), (13, False)])
 def test_campaigns_only_if_chosen_node_does_not_know_the_choice(
-    committed: int, is_needed: bool
+    committed: int, may_campaign_if_stuck: bool
 ) -> None:
     stuck = Subject().get_stuck()
     stuck.node.allow_campaign.reset_mock()
     stuck.commit(CommandKind.KEEP_DATA, 2)
     assert stuck.next_action(Status(2, 5, STUCK, committed=committed)) == BLOCKED
-    assert stuck.node.allow_campaign.called is is_needed
+    assert stuck.node.allow_campaign.called is may_campaign_if_stuck
 
 
 def test_follows_choice_that_is_not_in_its_log() -> None:

@@ -211,9 +211,9 @@ _follow_majority = Repair._follow_majority
 
 
 def _votes_only(self: Node, *arguments: Any) -> None:
-    is_needed = self.is_needed
+    may_campaign_if_stuck = self.may_campaign_if_stuck
     _on_vote_request(self, *arguments)
-    self.is_needed = is_needed
+    self.may_campaign_if_stuck = may_campaign_if_stuck
 
 
 _on_vote_request = Node._on_vote_request
