@@ -8,7 +8,7 @@ Nodes always connect to each other with mutual TLS. If the cluster has certifica
 separate port. Otherwise they use the clients' port, where the server name in their TLS
 handshake distinguishes them from clients.
 
-A connection is limited by the node's `Budget` until its protocol calls
+A connection is limited by the node's `GuestBudget` until its protocol calls
 `Connection.mark_authenticated`.
 """
 
@@ -32,7 +32,7 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.log_limit import LogLimit
 from raftsql.auth.login_guards import network_of
-from raftsql.limits.budget import Budget, Guest, max_open_files
+from raftsql.limits.budget import Guest, GuestBudget, max_open_files
 from raftsql.net.dialer import host_and_port
 from raftsql.net.keepalive import abort_when_silent, enable_keepalive
 from raftsql.net.tls_transport import TlsTransport
@@ -158,7 +158,7 @@ def frames_or_grpc(*, frames: ProtocolFactory, grpc: ProtocolFactory) -> Protoco
 class Listener:
     """Listening sockets that serve the same protocols."""
 
-    def __init__(self, budget: Budget, choose: ProtocolChooser) -> None:
+    def __init__(self, budget: GuestBudget, choose: ProtocolChooser) -> None:
         """Create a listener that has no ports until `bind` is called."""
         self.route: Callable[[PortKind], asyncio.Protocol] | None = None
         """Returns the protocol for a connection that begins with `CONNECT`."""

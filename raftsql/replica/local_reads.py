@@ -20,7 +20,7 @@ import logging
 import time
 from typing import Final
 
-from raftsql.replica.checkpoints.rules import Progress
+from raftsql.replica.checkpoints.rules import CopyProgress
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.reads.worker_pool import ReadView
@@ -46,7 +46,7 @@ class LocalReads:
     def __init__(self, shared: SharedDatabase, replica_loop: ReplicaLoop) -> None:
         self._shared = shared
         self._replica_loop = replica_loop
-        self._blocked_at: Progress | None = None
+        self._blocked_at: CopyProgress | None = None
         """Where the checkpoint was blocked at the last check."""
         self._excused_repeats = 0
         """How many of the blocked restarts at that place don't count against other processes."""

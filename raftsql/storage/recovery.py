@@ -48,7 +48,7 @@ SECTOR_BYTES = 512
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 
 
-class Scan(msgspec.Struct):
+class ScannedSegment(msgspec.Struct):
     """The result of scanning a segment up to its last valid batch."""
 
     segment: Segment
@@ -62,7 +62,7 @@ class Recovered(msgspec.Struct):
     """The recovered segments in order, the scan of the last segment, and the files to delete."""
 
     segments: list[Segment]
-    active: Scan | None
+    active: ScannedSegment | None
     leftovers: list[Path]
 
 
@@ -111,7 +111,7 @@ def recover(files: Files, directory: Path) -> Recovered:
     return Recovered(segments, active, leftovers)
 
 
-def scan(files: Files, path: Path, number: int) -> Scan:
+def scan(files: Files, path: Path, number: int) -> ScannedSegment:
     """Read a segment's batches, stopping at the first batch that is invalid or out of sequence."""
     file = files.open(path)
     size, data = file.size(), _read_without_padding(file)
@@ -125,7 +125,7 @@ def scan(files: Files, path: Path, number: int) -> Scan:
         last, offset = offset, aligned(batch.end)
     if last and data[:PREAMBLE_BYTES] != encode_preamble(number):
         raise CorruptJournal(path, 0, "the preamble is corrupted or has an unknown format version")
-    return Scan(segment, size, data, last)
+    return ScannedSegment(segment, size, data, last)
 
 
 def _read_without_padding(file: File) -> bytes:
@@ -178,7 +178,7 @@ def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position
     return offsets, runs
 
 
-def _check_tail(scanned: Scan, expected: int) -> None:
+def _check_tail(scanned: ScannedSegment, expected: int) -> None:
     """Raise `CorruptJournal` unless the bytes after the last valid batch could be a torn write."""
     segment, data = scanned.segment, scanned.data
     offset = aligned(segment.end)
@@ -202,7 +202,7 @@ def _check_tail(scanned: Scan, expected: int) -> None:
         )
 
 
-def _has_later_batch(scanned: Scan, offset: int, expected: int) -> bool:
+def _has_later_batch(scanned: ScannedSegment, offset: int, expected: int) -> bool:
     """Return whether a valid header after `offset` has a batch number above `expected`.
 
     Such a header proves that batch `expected` was durable.

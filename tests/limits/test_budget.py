@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftsql.limits import budget
-from raftsql.limits.budget import LEDGER_BYTES, LOOP_SHARE, Budget, Guest, PasswordBudget
+from raftsql.limits.budget import LEDGER_BYTES, LOOP_SHARE, Guest, GuestBudget, PasswordBudget
 
 
 class Loop:
@@ -23,7 +23,7 @@ class Loop:
         self.now = 100.0
         self.cpu_seconds = 0.0
         self.iteration = 0
-        self.budget = Budget()
+        self.budget = GuestBudget()
         self._ready: list[Callable[[], None]] = []
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
@@ -96,7 +96,7 @@ def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: 
 def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
     ledger, clients = mmap(-1, LEDGER_BYTES), []
     for _ in range(16):
-        loop.budget = Budget(ledger)
+        loop.budget = GuestBudget(ledger)
         clients.append(Client(loop, "attacker", 0.002))
     loop.run(100)
     assert loop.cpu_seconds == pytest.approx(100 * LOOP_SHARE, rel=0.05)
@@ -107,7 +107,7 @@ def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
 def test_flooded_processes_delay_each_step_of_a_login_only_briefly(loop: Loop) -> None:
     ledger = mmap(-1, LEDGER_BYTES)
     attacker = Client(loop, "attacker", 0, slots=1)
-    flooded, loop.budget = Budget(ledger), Budget(ledger)
+    flooded, loop.budget = GuestBudget(ledger), GuestBudget(ledger)
     for _ in range(1_000):
         flooded.charge(attacker.source, 0.001)
     login = Client(loop, "user", 0.0005, slots=3)

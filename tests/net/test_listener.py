@@ -23,7 +23,7 @@ from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.secret import new_secret
 from raftsql.limits import budget, quota
-from raftsql.limits.budget import Budget
+from raftsql.limits.budget import GuestBudget
 from raftsql.limits.quota import HTTP_BYTES, Quotas
 from raftsql.net import listener
 from raftsql.net.calls import STATUS
@@ -80,7 +80,7 @@ class Port:
         self.server = GrpcServer(
             self.authenticator, self.quotas, CLIENT_OPTIONS, self._add_services
         )
-        self.budget = Budget()
+        self.budget = GuestBudget()
         choose = frames_or_grpc(frames=self._echo, grpc=self.server.accept)
         self.listener = Listener(self.budget, choose)
         self.number = self.listener.bind("127.0.0.1:0", PortKind.SHARED, DIALER.tls.server_context)
@@ -404,7 +404,7 @@ async def test_reports_an_address_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(OSError, match=f"{address}: address already in use"):
-            Listener(Budget(), lambda *_: None).bind(address, PortKind.CLIENTS, None)
+            Listener(GuestBudget(), lambda *_: None).bind(address, PortKind.CLIENTS, None)
 
 
 @pytest.mark.parametrize(

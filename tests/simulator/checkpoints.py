@@ -4,7 +4,7 @@ A seed chooses the writes, the threads' speed, the read views and the faults. Th
 
 - The WAL stays bounded, except while something that the node can't end is in the way.
 - A scan, such as a backup, gives up only at the hard bound, and only after it was told to hurry.
-- Every gap ends, and checkpoints resume after every fault but a failed sync.
+- Every read pause ends, and checkpoints resume after every fault but a failed sync.
 - A position that is reported as durable survives a power loss, also after a failed sync.
 - A partly fetched result has exactly the rows of its snapshot. Only the WAL's hard bound or the
   replacement of the database may end it.
@@ -32,7 +32,7 @@ from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.checkpoints.compactor import Compactor
 from raftsql.replica.checkpoints.rules import Copied, Result
-from raftsql.replica.files.background_jobs import Purpose
+from raftsql.replica.files.background_jobs import ScanPurpose
 from raftsql.replica.files.file_store import NoSpace
 from raftsql.replica.requests import Read
 from raftsql_common.frames import decode_rows
@@ -57,7 +57,7 @@ BOUND_BYTES = 1 << 20
 SLACK_BYTES = 1 << 20
 """What the writes add while the node reacts."""
 
-LONGEST_WAIT_TICKS = rules.MAX_GAP_MS // TICK_MS + 2
+LONGEST_WAIT_TICKS = rules.MAX_READ_PAUSE_MS // TICK_MS + 2
 
 Activity = Iterator[None]
 """A client or a fault. It yields to wait for the next tick."""
@@ -149,12 +149,12 @@ class Simulation(CheckpointedNode):
 
     def start_read(self, read: Read) -> Activity:
         self.readers.pool.submit(read)
-        self.events["reads that waited in a gap"] += read.reply.value is None
+        self.events["reads that waited in a read pause"] += read.reply.value is None
         for _ in range(LONGEST_WAIT_TICKS):
             if read.reply.value is not None:
                 return
             yield
-        raise AssertionError("a gap has not ended")
+        raise AssertionError("a read pause has not ended")
 
     def transaction(self, most_ticks: int) -> Activity:
         read = Read("SELECT n FROM t", None, Outcome(), keep_view=lambda view: view)
@@ -212,7 +212,7 @@ class Simulation(CheckpointedNode):
         steps = self.rng.randint(1, TICKS)
         try:
             with (
-                jobs.scan(Purpose.COPY) as scan,
+                jobs.scan(ScanPurpose.COPY) as scan,
                 closing(open_connection(self.path, ConnectionKind.SERVICE)) as connection,
             ):
                 connection.execute("BEGIN; SELECT n FROM t").fetchall()
@@ -257,7 +257,7 @@ class Simulation(CheckpointedNode):
         size = self.machine.wal_bytes
         if size < self.excused_bytes:
             self.excused_bytes = 0
-        limit = max(BOUND_BYTES, self.excused_bytes) * rules.GAP_GROWTH**2 + SLACK_BYTES
+        limit = max(BOUND_BYTES, self.excused_bytes) * rules.GROWTH_BETWEEN_PAUSES**2 + SLACK_BYTES
         assert size <= limit, f"the WAL is not bounded: {size} bytes at {self.now_ms} ms"
 
     def check_durable(self) -> None:

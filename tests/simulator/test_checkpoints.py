@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
-from raftsql.replica.checkpoints.rules import Checkpoints, Progress, Result, Sample
+from raftsql.replica.checkpoints.rules import Checkpoints, CopyProgress, Result, Sample
 from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.reads.worker_pool import WorkerPool
 from tests.engine.power_loss import PowerDisk
@@ -31,8 +31,8 @@ def fixed(value: object) -> property:
 
 BUGS = {
     "postponed-round-stays-busy": (Checkpoints, "finished", stay_busy, "not (bounded|resumed)"),
-    "progress-not-recorded": (Checkpoints, "_progress", fixed(Progress()), "not bounded"),
-    "gap-never-times-out": (rules, "MAX_GAP_MS", inf, "gap has not ended"),
+    "progress-not-recorded": (Checkpoints, "_progress", fixed(CopyProgress()), "not bounded"),
+    "read-pause-never-times-out": (rules, "MAX_READ_PAUSE_MS", inf, "read pause has not ended"),
     "no-hard-bound": (Sample, "bound_bytes", 1 << 60, "not bounded"),
     "scans-not-evicted": (BackgroundJobs, "evict", lambda _: None, "not bounded"),
     "scans-never-hurry": (rules, "HURRY_FRACTION", inf, "no hurry"),

@@ -20,7 +20,7 @@ from raftsql.auth.secret import new_secret
 from raftsql.cluster.handshake import NodeInfo
 from raftsql.cluster.peer_links import PeerLinks
 from raftsql.cluster.peer_service import PeerService
-from raftsql.limits.budget import Budget
+from raftsql.limits.budget import GuestBudget
 from raftsql.limits.quota import Quotas
 from raftsql.net.dialer import Dialer
 from raftsql.net.listener import Listener, PortKind
@@ -44,7 +44,7 @@ async def serving_nodes(
     """Serve gRPC services to other nodes, through a real listener."""
     authenticator = Authenticator(Audit(), dialer.secret)
     server = GrpcServer(authenticator, Quotas(), NODE_OPTIONS, add_services)
-    listener = Listener(Budget(), lambda connection, _: server.accept(connection))
+    listener = Listener(GuestBudget(), lambda connection, _: server.accept(connection))
     listener.bind(address, PortKind.SHARED, dialer.tls.server_context)
     await server.start()
     listener.start()

@@ -5,7 +5,7 @@ which has an open stream and has not failed a read. Any other node is checked in
 and joins the rotation once it passes. A failed node therefore delays only the reads that the
 process sent before it noticed the failure.
 
-A connection stays with one node for a *visit*. If each read chose its own node, a read on the
+A connection stays with one node for a while. If each read chose its own node, a read on the
 leader would advance the bookmark, and the next read would wait for its follower to catch up.
 
 The choice of a node never affects what a read must see, because each read carries the bookmark.
@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-VISIT_READS: Final = 50
-VISIT_S: Final = 1.0
-"""A visit ends after this many reads or seconds, and at a read barrier."""
+AFFINITY_READS: Final = 50
+AFFINITY_S: Final = 1.0
+"""An affinity ends after this many reads or seconds, and at a read barrier."""
 
 MAX_WAIT_MS: Final = 400
 """Maximum time for which a read waits for its node to catch up."""
@@ -34,7 +34,7 @@ CHECK_INTERVAL_S: Final = 2.0
 
 
 @dataclass(slots=True)
-class Visit:
+class NodeAffinity:
     """The node from which a connection currently reads."""
 
     node: str = ""
@@ -48,7 +48,7 @@ class Visit:
 class Rotation:
     """The nodes that take turns at a process's reads.
 
-    Threads share this object without a lock. A race costs at most an extra check or visit.
+    Threads share this object without a lock. A race costs at most an extra check or move.
     """
 
     def __init__(
@@ -74,15 +74,15 @@ class Rotation:
         """The nodes that this round has not visited yet. Rounds keep the shares equal. Their
         random order keeps a periodic workload from always sending its heavy part to one node."""
 
-    def choose(self, visit: Visit, now: float) -> tuple[str, int] | None:
+    def choose(self, affinity: NodeAffinity, now: float) -> tuple[str, int] | None:
         """Return the node and the stream for a connection's read, or None if no node can serve."""
-        node = visit.node
-        if visit.reads_left <= 0 or now >= visit.ends_at or not self._serves(node):
+        node = affinity.node
+        if affinity.reads_left <= 0 or now >= affinity.ends_at or not self._serves(node):
             self._start_due_checks(now)
-            node = visit.node = self._next_node()
-            visit.reads_left = VISIT_READS
-            visit.ends_at = now + VISIT_S
-        visit.reads_left -= 1
+            node = affinity.node = self._next_node()
+            affinity.reads_left = AFFINITY_READS
+            affinity.ends_at = now + AFFINITY_S
+        affinity.reads_left -= 1
         stream = self._streams().get(node)
         return None if stream is None else (node, stream.serial)
 

@@ -34,7 +34,7 @@ from raftsql.api.common.messages import (
 from raftsql.api.console import account, admin, events, schema, sql
 from raftsql.api.console.service import Console, ConsoleRequest
 from raftsql.net.http_connections import mark_authenticated
-from raftsql.session.sql.limits import MAX_REQUEST_BYTES, Reservation
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES, MemoryCharge
 from raftsql.sql.access import Role
 
 MAX_LOGIN_BYTES: Final = 16 << 10
@@ -132,7 +132,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
     """Wrap a route's handler with the host, CSRF and permission checks."""
 
     async def serve(http: Request) -> Response:
-        memory: Reservation | None = None
+        memory: MemoryCharge | None = None
         try:
             is_mutation = route.method != "GET"
             headers = dict(http.scope["headers"])
@@ -165,7 +165,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
 class ChargedResponse(Response):
     """A response that is charged to its user, together with its request, until it has been sent."""
 
-    def __init__(self, response: Response, memory: Reservation) -> None:
+    def __init__(self, response: Response, memory: MemoryCharge) -> None:
         self._response = response
         self._memory = memory
 
@@ -185,7 +185,7 @@ def _check_csrf_headers(request: Request) -> None:
         raise HttpError(403, "csrf", "the Content-Type must be application/json")
 
 
-async def _body(receive: Receive, route: Route, memory: Reservation | None) -> Any:
+async def _body(receive: Receive, route: Route, memory: MemoryCharge | None) -> Any:
     reserve = None if memory is None else memory.add
     try:
         async with asyncio.timeout(BODY_SECONDS):

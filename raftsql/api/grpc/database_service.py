@@ -17,7 +17,7 @@ from raftsql.api.grpc import database_messages as messages
 from raftsql.auth.authenticator import CallRejected
 from raftsql.net.calls import CALL, Context
 from raftsql.session.admission import Admission
-from raftsql.session.sql.limits import Reservation
+from raftsql.session.sql.limits import MemoryCharge
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession
 from raftsql.sql.admission import InvalidValue
@@ -110,7 +110,7 @@ class DatabaseService:
         return encoded._replace(traits=encoded.traits._replace(reads=True)), request
 
     @asynccontextmanager
-    async def _call(self, context: Context, request: bytes) -> AsyncIterator[Reservation]:
+    async def _call(self, context: Context, request: bytes) -> AsyncIterator[MemoryCharge]:
         """Charge a request to the caller's quota, and convert any error to a gRPC status."""
         memory = self._sessions.reservation(CALL.get().caller)
         try:

@@ -74,7 +74,7 @@ _COUNTER_SQL: Final = f"""
 """
 
 
-class Reservation(Struct, eq=False):
+class ReservedRowids(Struct, eq=False):
     """The consecutive rowids that one request inserts."""
 
     insert: Insert
@@ -87,7 +87,7 @@ class Reservation(Struct, eq=False):
 @dataclass
 class _ReservedTable:
     highest_rowid: int = 0
-    reservations: set[Reservation] = field(default_factory=set)
+    reservations: set[ReservedRowids] = field(default_factory=set)
 
 
 @dataclass
@@ -107,7 +107,7 @@ class Rewritten(NamedTuple):
     """The statement to execute, and its reserved rowids, if any."""
 
     statement: Statement | ExecuteMany
-    reservation: Reservation | None = None
+    reservation: ReservedRowids | None = None
     explicit_table: str | None = None
     """The table into which the statement inserts rowids of the client's choice, if any."""
 
@@ -139,19 +139,19 @@ class RowidReservations:
             table.reservations.add(rewritten.reservation)
         return rewritten
 
-    def release(self, reservation: Reservation) -> None:
+    def release(self, reservation: ReservedRowids) -> None:
         """End a reservation, because its transaction has committed or rolled back."""
         table = self.tables[reservation.insert.table]
         table.reservations.remove(reservation)
         if not table.reservations:
             del self.tables[reservation.insert.table]
 
-    def cancel(self, reservation: Reservation) -> None:
+    def cancel(self, reservation: ReservedRowids) -> None:
         """End the latest reservation, and make its rowids available again."""
         self.tables[reservation.insert.table].highest_rowid = reservation.first - 1
         self.release(reservation)
 
-    def is_free(self, reservation: Reservation) -> bool:
+    def is_free(self, reservation: ReservedRowids) -> bool:
         """Return whether all rowids in `reservation` are still unused in the table."""
         insert = reservation.insert
         if reservation.is_contested and (self._counter(insert) or 0) >= reservation.first:
@@ -177,7 +177,7 @@ class RowidReservations:
         is_needed = highest_used < self.tables[insert.table].highest_rowid
         return rewritten.statement if is_needed else statement
 
-    def contest(self, tables: Iterable[str], own: Collection[Reservation] = ()) -> None:
+    def contest(self, tables: Iterable[str], own: Collection[ReservedRowids] = ()) -> None:
         """Record an INSERT into `tables` that doesn't skip the reserved rowids.
 
         `own` holds the reservations of the transaction that runs the INSERT.
@@ -256,7 +256,7 @@ class RowidReservations:
         if sources != {RowidSource.GENERATED} or first + count > MAX_ROWID:
             return None
         bound = list(map(template.bind, rows, range(first, first + count, count // len(rows))))
-        reservation = Reservation(insert, first, first + count - 1)
+        reservation = ReservedRowids(insert, first, first + count - 1)
         if isinstance(statement, ExecuteMany):
             many = Many(template.sql, bound)
             return Rewritten(ExecuteMany(many, encode(many)), reservation)

@@ -57,7 +57,7 @@ class Compactor:
             """The WAL file. SQLite has no locks on it that closing it would release."""
             # SQLite syncs the directory for a new WAL, but not for a new database file.
             disk.sync_directory(path.parent)
-        self.progress = rules.Progress()
+        self.progress = rules.CopyProgress()
         """The progress of the last call to `compact`."""
         self.copied_bytes = 0
         """The part of the WAL that the last call to `compact` has copied."""
@@ -96,7 +96,7 @@ class Compactor:
         _, before = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         self.copied_bytes = max(copied - before, 0) * self._page_bytes
-        self.progress = rules.Progress(
+        self.progress = rules.CopyProgress(
             copied * (self._page_bytes + WAL_HEADER_BYTES), copied == pages
         )
         if copied < pages:

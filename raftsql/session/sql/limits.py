@@ -1,7 +1,7 @@
 """The limits of SQL over gRPC, over HTTP and in the console.
 
 The constants limit a single request. The user's `Quota` limits the number of requests, sessions and
-results, each of which holds a `Reservation`.
+results, each of which holds a `MemoryCharge`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def check_statement_count(count: int) -> None:
         )
 
 
-class Reservation:
+class MemoryCharge:
     """Memory that is charged to a user's quota until `release` is called."""
 
     __slots__ = ("_quota", "_size")

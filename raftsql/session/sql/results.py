@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from raftsql.limits.quota import Quota
 from raftsql.session.sql.errors import Category, SqlSessionError
-from raftsql.session.sql.limits import CHUNK_CELLS, MAX_RESULT_BYTES, PAGE_BYTES, Reservation
+from raftsql.session.sql.limits import CHUNK_CELLS, MAX_RESULT_BYTES, PAGE_BYTES, MemoryCharge
 from raftsql_common.frames import Column
 from raftsql_driver import embedded
 from raftsql_driver.connection.aio import AsyncCursor
@@ -57,7 +57,7 @@ class RowStream:
         self._cursor = cursor
         self._is_read = traits.reads
         self._quota = quota
-        self._memory = Reservation(quota)
+        self._memory = MemoryCharge(quota)
         self._encoding_seconds = 0.0
         """The time that the previous chunk took to convert."""
 
@@ -91,7 +91,7 @@ class RowStream:
     async def collect(
         self,
         encode: Callable[[Rows], bytes],
-        memory: Reservation,
+        memory: MemoryCharge,
         max_bytes: int = MAX_RESULT_BYTES,
     ) -> Result:
         """Encode all remaining rows, charge them to `memory`, and close the stream."""
@@ -110,7 +110,7 @@ class RowStream:
                 chunks.append(chunk)
         return Result(self.summary, chunks)
 
-    def _charge(self, memory: Reservation, size: int) -> None:
+    def _charge(self, memory: MemoryCharge, size: int) -> None:
         if self._is_read and size:
             memory.add(size)
         else:  # A write has already been applied, so its rows must not cause an error.

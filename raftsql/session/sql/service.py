@@ -10,7 +10,7 @@ from raftsql.limits.quota import Quota
 from raftsql.session.client_service import ClientService
 from raftsql.session.idempotency import bind_key
 from raftsql.session.loopback import LoopbackCluster
-from raftsql.session.sql.limits import Reservation
+from raftsql.session.sql.limits import MemoryCharge
 from raftsql.session.sql.session import SqlSession
 from raftsql.session.sql.statements import Parser
 from raftsql.session.sql.store import SqlSessionStore
@@ -52,9 +52,9 @@ class SqlSessions:
     def parser(self, caller: Caller | None) -> Parser:
         return Parser(self.quota(caller))
 
-    def reservation(self, caller: Caller | None) -> Reservation:
+    def reservation(self, caller: Caller | None) -> MemoryCharge:
         """Return an empty reservation, to which an API charges a request and its response."""
-        return Reservation(self.quota(caller))
+        return MemoryCharge(self.quota(caller))
 
     def start(self, jobs: Jobs) -> None:
         jobs.repeat("sql_session_expiry", self._sweep, SWEEP_SECONDS)

@@ -11,7 +11,7 @@ from typing import Self
 from raftsql.limits.quota import CONNECTION_BYTES, Quota
 from raftsql.session.loopback import LoopbackCluster
 from raftsql.session.sql.errors import SqlSessionError
-from raftsql.session.sql.limits import MAX_STORED_STATEMENTS, Reservation
+from raftsql.session.sql.limits import MAX_STORED_STATEMENTS, MemoryCharge
 from raftsql.session.sql.results import Result, Rows, RowStream, Summary
 from raftsql.session.sql.statements import Parser, prepare
 from raftsql_common.frames import Parameters
@@ -24,7 +24,7 @@ from raftsql_driver.embedded import Counters, Prepared
 class StoredSql:
     """SQL that a client has stored under numbers of its choice, to avoid sending it again."""
 
-    def __init__(self, memory: Reservation) -> None:
+    def __init__(self, memory: MemoryCharge) -> None:
         self._memory = memory
         self._texts: dict[int, str] = {}
 
@@ -61,7 +61,7 @@ class SqlSession:
     def __init__(
         self, cluster: LoopbackCluster, parser: Parser, quota: Quota, *, owns_cluster: bool
     ) -> None:
-        self._memory = Reservation(quota)
+        self._memory = MemoryCharge(quota)
         self._memory.add(CONNECTION_BYTES)
         self.parser = parser
         self.stored_sql = StoredSql(self._memory)
@@ -102,14 +102,14 @@ class SqlSession:
         self,
         statement: Prepared,
         encode: Callable[[Rows], bytes],
-        memory: Reservation,
+        memory: MemoryCharge,
         consistency: ConsistencyLevel | None = None,
     ) -> Result:
         """Run a statement, and return its complete result, which is charged to `memory`."""
         return await (await self.stream(statement, consistency)).collect(encode, memory)
 
     async def execute_transaction(
-        self, statements: Sequence[Prepared], encode: Callable[[Rows], bytes], memory: Reservation
+        self, statements: Sequence[Prepared], encode: Callable[[Rows], bytes], memory: MemoryCharge
     ) -> list[Result]:
         """Run statements as one transaction, and retry it after a conflict or a failover."""
 

@@ -94,7 +94,7 @@ def test_long_view_is_kept_when_an_older_one_ends(node: Node) -> None:
     assert node.end(newer)
 
 
-def test_gap_ends_although_a_backup_prevents_the_restart(node: Node) -> None:
+def test_read_pause_ends_although_a_backup_prevents_the_restart(node: Node) -> None:
     with closing(open_connection(node.path, ConnectionKind.READER)) as backup:
         for _ in range(2 * MAX_WASTED_COMMITS):
             backup.execute("BEGIN; SELECT * FROM t").fetchall()
@@ -103,8 +103,8 @@ def test_gap_ends_although_a_backup_prevents_the_restart(node: Node) -> None:
                 break
             node.end(held_back)
             backup.execute("COMMIT")
-        assert held_back.reply.value is None, "a gap has begun"
-        for _ in range(rules.MAX_GAP_MS // 100):
+        assert held_back.reply.value is None, "a read pause has begun"
+        for _ in range(rules.MAX_READ_PAUSE_MS // 100):
             node.step()
         assert held_back.reply.value is not None
 
