@@ -51,7 +51,7 @@ NOTHING = Done(0, 0)
 
 
 class _WriteContext(Struct, frozen=True, kw_only=True):
-    """What applies to all writes in one message that have the same session and options."""
+    """The checks and settings shared by a message's writes with the same session and options."""
 
     owns_session: bool
     denial: str = ""
