@@ -184,9 +184,9 @@ def _local_read_skips_freshness() -> None:
 
 
 def _local_read_skips_bookmark() -> None:
-    from raftsql_driver.local.replica import Reader
+    from raftsql_driver.local.replica import LocalReader
 
-    _replace(Reader, "_has_reached", lambda self, index, query: True)
+    _replace(LocalReader, "_has_reached", lambda self, index, query: True)
 
 
 def _barrier_keeps_bookmark() -> None:
@@ -207,12 +207,12 @@ def _spread_read_skips_bookmark() -> None:
 
     original = PendingReads.enqueue
 
-    def take(self: PendingReads, read: Read) -> None:
+    def enqueue(self: PendingReads, read: Read) -> None:
         if read.wait_deadline_ms:
             read.bookmark_index = 0
         original(self, read)
 
-    _replace(PendingReads, "enqueue", take)
+    _replace(PendingReads, "enqueue", enqueue)
 
 
 BUGS: Final = {

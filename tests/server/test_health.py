@@ -237,7 +237,9 @@ async def test_reports_job_that_keeps_reaching_hard_bound_of_wal(
         await write("CREATE TABLE t AS SELECT 1")
         with (
             patch.object(Scan, "step", endless_step),
-            patch.multiple(rules, MAX_WAL_BYTES=0, RETRY_MS=0, FINISH_MS=0, GAP_GROWTH=1),
+            patch.multiple(
+                rules, MAX_WAL_BYTES=0, RETRY_MS=0, FINISH_MS=0, GROWTH_BETWEEN_PAUSES=1
+            ),
         ):
             for _ in range(2):
                 assert not server.status().problems

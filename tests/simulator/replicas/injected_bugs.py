@@ -243,7 +243,7 @@ _respond = LocalVacuum.respond
 
 BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
-        PendingReads, "_wait", _reads_do_not_wait,
+        PendingReads, "_serve_or_wait", _reads_do_not_wait,
     ),
     "a transaction writes without validating its reads": (
         OpenTransaction, "find_changed_read", _compares_nothing,
