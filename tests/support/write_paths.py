@@ -5,7 +5,7 @@ whose tests apply to both paths sets `pytestmark = BOTH_PATHS`. That affects eve
 the test's process:
 
 - In the `inline` variant, each statement has a plan at its first use, as if an administrator had
-  run it before. The test fails if its body gives the inline path no inline statement.
+  run it before. The test fails if its body gives the inline path nothing to run.
 - In the `slow` variant, the inline path declines every job.
 
 `only_path` marks a test to which one of the variants doesn't apply.

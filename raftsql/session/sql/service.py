@@ -53,7 +53,7 @@ class SqlSessions:
         return Parser(self.quota(caller))
 
     def reservation(self, caller: Caller | None) -> MemoryCharge:
-        """Return an empty reservation, to which an API charges a request and its response."""
+        """Return an empty `MemoryCharge`, to which an API adds a request and its response."""
         return MemoryCharge(self.quota(caller))
 
     def start(self, jobs: Jobs) -> None:

@@ -65,7 +65,7 @@ def calls(single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> Calls
 
 @pytest.fixture
 def node(single_node: ReplicaHarness, calls: Calls) -> ReplicaHarness:
-    """Return a leader that knows the statements to run inline. `t` has the row (1, 0)."""
+    """Return a leader on which the statements can run inline. `t` has the row (1, 0)."""
     single_node.wrote("CREATE TABLE log (n)")
     single_node.wrote("INSERT INTO t VALUES (1, 0)")
     for is_concurrent in False, True:

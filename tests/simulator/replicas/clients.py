@@ -72,7 +72,7 @@ DEPOSE_PROBABILITY = 0.02
 
 BURST_EVERY_US = 1_000 * MS
 BURST_US = 70 * MS
-"""Duration of a burst, in which clients send plain writes and transactions with hardly a pause.
+"""Duration of a burst, in which clients send quick writes and transactions with hardly a pause.
 
 Bursts make both kinds of commits pending at once.
 """
