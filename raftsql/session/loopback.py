@@ -115,7 +115,7 @@ class LoopbackStream(AsyncStream):
 
     async def _admit(self, batch: list[Any]) -> None:
         try:
-            await self._node.stream.take(batch)
+            await self._node.stream.receive_async(batch)
         except Exception as error:
             self._failed(batch, error)
         self._admitting = None

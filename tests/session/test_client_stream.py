@@ -613,7 +613,7 @@ async def test_long_request_keeps_its_order(harness: StreamHarness) -> None:
         Validate(77, "SELECT '" + long + "'"),
         harness.run("SELECT length(?) AS n", long),
     ]
-    await harness.stream.take(frames.decode_client_frames(encode(batch)))
+    await harness.stream.receive_async(frames.decode_client_frames(encode(batch)))
     harness.stage.settle()
     received = harness.received()
     assert sorted(frame.id for frame in received) == sorted(frame.id for frame in batch)
@@ -629,7 +629,7 @@ async def test_checks_identity_once_per_message(
     checks = list[StreamIdentity]()
     monkeypatch.setattr(StreamIdentity, "check", lambda identity: checks.append(identity))
     long = harness.run("SELECT length(?)", "x" * (client_stream.LONG_BYTES + 1))
-    await harness.stream.take(
+    await harness.stream.receive_async(
         [harness.run("INSERT INTO t (y) VALUES (1)"), long, harness.run("SELECT 1")]
     )
     assert len(checks) == 1
@@ -637,7 +637,7 @@ async def test_checks_identity_once_per_message(
 
 async def test_rejects_invalid_long_request_and_continues(harness: StreamHarness) -> None:
     run = Run(5, Work.EXECUTE, b"\xc1" * (client_stream.LONG_BYTES + 1))
-    await harness.stream.take([run, harness.run("SELECT 1")])
+    await harness.stream.receive_async([run, harness.run("SELECT 1")])
     harness.stage.settle()
     bad, good = harness.received()
     assert (bad.id, bad.error_code) == (5, ErrorCode.BAD_REQUEST)

@@ -40,7 +40,7 @@ async def test_streams_all_rows_in_small_chunks(session: SqlSession) -> None:
 
 
 async def test_size_limit_applies_only_to_reads(node: Served, session: SqlSession) -> None:
-    memory = node.host.sql_sessions.reservation(None)
+    memory = node.host.sql_sessions.memory_charge(None)
     await session.run("CREATE TABLE t(x)")
     write = await session.stream(await session.prepare("INSERT INTO t VALUES (1) RETURNING x"))
     assert (await write.collect(lambda _: b"large", memory, max_bytes=1)).chunks == [b"large"]

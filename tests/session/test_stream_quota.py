@@ -181,7 +181,7 @@ async def test_slow_validation_delays_only_its_own_user(client: StreamHarness) -
     slow = asyncio.create_task(client.service.quotas[EVE.number].in_thread(proceed.wait))
     await asyncio.sleep(0)
     try:
-        await client.stream.take(
+        await client.stream.receive_async(
             [client.run("SELECT length(?)", bytes(LONG_BYTES), user=ANN.number)]
         )
     finally:
@@ -202,7 +202,9 @@ async def test_write_of_read_only_user_is_not_parsed(
     reader = logged_in(REA, stage)
     reader.service.admission.is_ready = True
     reader.service.admission.admit = admit = Mock()  # type: ignore[method-assign]
-    await reader.stream.take([Run(1, work, encode([Statement(";" * length)]), session=session)])
+    await reader.stream.receive_async(
+        [Run(1, work, encode([Statement(";" * length)]), session=session)]
+    )
     (response,) = reader.received()
     assert decode_response(response).error_code == error_code  # type: ignore[union-attr]
     assert not admit.called

@@ -146,7 +146,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
             if route.role is not None:
                 console.host.authenticator.check_role(request.login.caller, route.role)
                 mark_authenticated(http.scope, console.sessions.quota(request.login.caller))
-                memory = console.sessions.reservation(request.login.caller)
+                memory = console.sessions.memory_charge(request.login.caller)
             if is_mutation:
                 request.body = await _body(http.receive, route, memory)
             response = await route.serve(request)

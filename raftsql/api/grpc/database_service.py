@@ -112,7 +112,7 @@ class DatabaseService:
     @asynccontextmanager
     async def _call(self, context: Context, request: bytes) -> AsyncIterator[MemoryCharge]:
         """Charge a request to the caller's quota, and convert any error to a gRPC status."""
-        memory = self._sessions.reservation(CALL.get().caller)
+        memory = self._sessions.memory_charge(CALL.get().caller)
         try:
             memory.add(len(request))
             yield memory

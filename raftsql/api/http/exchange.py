@@ -40,7 +40,7 @@ class Exchange:
         """Set when the API stops."""
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
         self.caller: Caller | None = None
-        self.memory = sessions.reservation(None)
+        self.memory = sessions.memory_charge(None)
         """The charge for the request's body and results."""
         self._session: SqlSession | None = None
         self._receive = receive
@@ -55,7 +55,7 @@ class Exchange:
     def identify(self, caller: Caller | None) -> None:
         """Record the authenticated caller. Call this before reading the body."""
         self.caller = caller
-        self.memory = self.sessions.reservation(caller)
+        self.memory = self.sessions.memory_charge(caller)
 
     def open_session(self, key: bytes | None = None) -> SqlSession:
         return self.use(self.sessions.open(self.caller, "http", key))

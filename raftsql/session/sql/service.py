@@ -52,7 +52,7 @@ class SqlSessions:
     def parser(self, caller: Caller | None) -> Parser:
         return Parser(self.quota(caller))
 
-    def reservation(self, caller: Caller | None) -> MemoryCharge:
+    def memory_charge(self, caller: Caller | None) -> MemoryCharge:
         """Return an empty `MemoryCharge`, to which an API adds a request and its response."""
         return MemoryCharge(self.quota(caller))
 

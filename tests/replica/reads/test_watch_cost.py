@@ -36,8 +36,8 @@ async def test_event_loop_runs_between_slow_polls(
     monkeypatch.setattr(time_slices, "SLICE_SECONDS", 0)
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t(a)")
-        take, wanted, first = node.replica_loop.watches.take, ChangeFilter((), ()), Mock()
-        take(Poll(first, None, wanted, 0, 2**62))
+        enqueue, wanted, first = node.replica_loop.watches.enqueue, ChangeFilter((), ()), Mock()
+        enqueue(Poll(first, None, wanted, 0, 2**62))
         await until(lambda: first.changes.called)
         position = first.changes.call_args.args[0]
         await node.write("INSERT INTO t VALUES (1)")
@@ -49,7 +49,7 @@ async def test_event_loop_runs_between_slow_polls(
             asyncio.get_running_loop().call_soon(events.append, "other work")
 
         for _ in range(3):
-            take(Poll(Mock(changes=respond), position, wanted, 0, 2**62))
+            enqueue(Poll(Mock(changes=respond), position, wanted, 0, 2**62))
         await until(lambda: len(events) == 6)
         assert events == ["response", "other work"] * 3
 
@@ -76,9 +76,9 @@ async def test_new_polls_wait_for_slow_scan_unless_cancelled(
             Poll(reply, None, ChangeFilter(tables, ()), 0, 0)
             for reply, tables in zip(replies, filters, strict=True)
         ]
-        feed.take(Poll(Mock(), None, ChangeFilter((), ()), 0, 0, cancelled=True))
+        feed.enqueue(Poll(Mock(), None, ChangeFilter((), ()), 0, 0, cancelled=True))
         for poll in polls:  # These share the next WATCH command.
-            feed.take(poll)
+            feed.enqueue(poll)
         await until(started.is_set)
         polls[0].cancelled = polls[2].cancelled = True
         feed.expire(1)
@@ -95,7 +95,7 @@ async def test_new_watches_share_log_entries(tmp_path: Path) -> None:
         log, replies = node.replica_loop.node.log, [Mock() for _ in range(50)]
         before = log.last.index
         for reply in replies:
-            node.replica_loop.watches.take(Poll(reply, None, ChangeFilter((), ()), 0, 2**62))
+            node.replica_loop.watches.enqueue(Poll(reply, None, ChangeFilter((), ()), 0, 2**62))
         await until(lambda: all(reply.changes.called for reply in replies))
         assert log.last.index - before < 10
 
@@ -105,7 +105,7 @@ async def test_watch_without_permission_is_denied_before_it_is_queued(tmp_path: 
         await node.write("CREATE TABLE t(a)")
         node.replica_loop.machine.access = Access({"eve": User(1, "eve", b"", 1)})
         reply = Mock()
-        node.replica_loop.watches.take(Poll(reply, None, ChangeFilter(("t",), ()), 1, 2**62))
+        node.replica_loop.watches.enqueue(Poll(reply, None, ChangeFilter(("t",), ()), 1, 2**62))
         denied = decode_result(reply.result.call_args.args[0])
         assert isinstance(denied, Failed)
         assert denied.error_code is ErrorCode.PERMISSION_DENIED

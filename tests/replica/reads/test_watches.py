@@ -44,7 +44,7 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
         def begin_watch() -> asyncio.Future[str]:
             reply, deadline_ms = AwaitedChanges(), node.replica_loop.now_ms() + 60_000
             poll = watches.Poll(reply, None, ChangeFilter(("t",), ()), 0, deadline_ms)
-            node.replica_loop.watches.take(poll)
+            node.replica_loop.watches.enqueue(poll)
             return reply.future
 
         await begin_watch()  # Changes are now being recorded.
@@ -68,7 +68,7 @@ async def test_watch_is_rejected_if_thread_cannot_read_database(tmp_path: Path) 
             poll = watches.Poll(
                 reply := AwaitedChanges(), None, ChangeFilter(("t",), ()), 0, 1 << 60
             )
-            node.replica_loop.watches.take(poll)
+            node.replica_loop.watches.enqueue(poll)
             return reply.future
 
         with patch.object(Reader, "pin_schema", fail), pytest.raises(RequestError) as raised:
@@ -83,8 +83,8 @@ async def test_waiting_watch_counts_as_reader(tmp_path: Path) -> None:
         await node.write("CREATE TABLE t(x)")
         feed, raft = node.replica_loop.watches, node.replica_loop.node
         reply, wanted = AwaitedChanges(), ChangeFilter(("t",), ())
-        feed.take(watches.Poll(reply, None, wanted, 0, 1 << 60))
-        feed.take(watches.Poll(AwaitedChanges(), await reply.future, wanted, 0, 1 << 60))
+        feed.enqueue(watches.Poll(reply, None, wanted, 0, 1 << 60))
+        feed.enqueue(watches.Poll(AwaitedChanges(), await reply.future, wanted, 0, 1 << 60))
         assert raft.has_readers
         raft.now += raft.config.reader_memory_ms
         feed.expire(raft.now)
