@@ -35,7 +35,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         await wait_until_leader(server)
         for job in server.running_jobs():
             job.cancel()
-        await until(lambda: loop_of(server).database.is_idle and not server.running_jobs())
+        await until(lambda: loop_of(server).writer_thread.is_idle and not server.running_jobs())
         await until(lambda: loop_of(server).checkpoints.phase is rules.Phase.IDLE)
         yield server
 
