@@ -102,11 +102,14 @@ def _page_params() -> list[Any]:
 
 
 @pytest.mark.parametrize("page", _page_params(), ids=map(name_of, pages()))
-def test_page_examples_run(page: Path, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_page_examples_run(
+    page: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> None:
     runnable = [block for block in blocks(page) if is_runnable(block)]
     if not runnable:
         pytest.skip("the page has no runnable blocks")
-    session = _session(page, tmp_path, request)
+    # With a long user name, `tmp_path` would be too long for the nodes' Unix sockets.
+    session = _session(page, tmp_path_factory.mktemp("page"), request)
     try:
         for block in runnable:
             if not is_skipped(block, block.text):

@@ -6,7 +6,7 @@ import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -227,5 +227,6 @@ async def served(directory: Path, *flags: str) -> AsyncIterator[Served]:
 def abort_connections() -> None:
     """Abort all connections that the current test has opened."""
     for writer in _opened:
-        writer.transport.abort()
+        with suppress(AttributeError):  # Python 3.11.2 can't abort a TLS transport that is closed.
+            writer.transport.abort()
     _opened.clear()

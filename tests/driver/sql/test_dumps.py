@@ -60,6 +60,14 @@ def cluster(nodes: Nodes) -> Iterator[raftsql.Connection]:
             connection.execute(f"DROP TABLE IF EXISTS {table}")
 
 
+def python_dump(connection: sqlite3.Connection) -> str:
+    """Return the output of `iterdump()` for a database with virtual tables."""
+    dump = "\n".join(connection.iterdump())
+    if "writable_schema" not in dump:  # Not even sqlite3 can load what Python 3.11.2 writes.
+        pytest.skip("this Python's iterdump() does not support virtual tables")
+    return dump
+
+
 def backup_dump(path: Path) -> str:
     """Return the output of `backup --sql`."""
     with closing(apsw.Connection(str(path))) as connection:
@@ -73,7 +81,7 @@ def backup_dump(path: Path) -> str:
 def test_loads_dump_with_full_text_tables(
     cluster: raftsql.Connection, source: sqlite3.Connection, tmp_path: Path, tool: str
 ) -> None:
-    dump = backup_dump(tmp_path / "source.db") if tool == "backup" else "\n".join(source.iterdump())
+    dump = backup_dump(tmp_path / "source.db") if tool == "backup" else python_dump(source)
     cluster.executescript(dump)
     assert contents(cluster) == contents(source)
 
@@ -101,7 +109,7 @@ def test_rejects_dump_that_has_only_an_index(module: str) -> None:
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute(f"CREATE VIRTUAL TABLE t USING {module}")
         with pytest.raises(raftsql.NotSupportedError):
-            translate_script(connection.iterdump())
+            translate_script(split(python_dump(connection)))
 
 
 @pytest.mark.e2e
@@ -116,7 +124,7 @@ def test_rejects_dump_with_fts4_table(cluster: raftsql.Connection) -> None:
 
 
 def test_rejects_truncated_dump(source: sqlite3.Connection) -> None:
-    dump = "\n".join(source.iterdump())
+    dump = python_dump(source)
     with pytest.raises(raftsql.NotSupportedError):
         translate_script(split(dump[: dump.rindex("PRAGMA writable_schema")]))
 
