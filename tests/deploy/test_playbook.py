@@ -49,7 +49,8 @@ def rendered(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
             {"copy": {"content": content, "dest": str(directory / "files")}, "run_once": True},
         ],
     }
-    inventory = {"hosts": HOSTS, "vars": {"ansible_python_interpreter": sys.executable}}
+    variables = {"ansible_python_interpreter": sys.executable, "ansible_remote_tmp": str(directory)}
+    inventory = {"hosts": HOSTS, "vars": variables}
     (directory / "play.yml").write_text(yaml.safe_dump([play]))
     (directory / "hosts.yml").write_text(yaml.safe_dump({"raftsql": inventory}))
     result = subprocess.run(
