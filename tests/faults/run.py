@@ -183,6 +183,8 @@ class Run:
         connections = {name: await endpoints[name].connect(0) for name in self._databases}
         for workload in outcome.workloads:
             await workload.prepare(connections[workload.database])
+        # A new connection has no bookmark, so its first weak read could miss the tables.
+        await asyncio.to_thread(nodes.wait_until_caught_up)
         self._started_at = time.monotonic()
         for workload in outcome.workloads:
             workload.history.started_at = self._started_at
