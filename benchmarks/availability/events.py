@@ -242,7 +242,7 @@ EVENTS = [
     Event("leader-200ms", "The leader's syncs take 0.2 s",
           partial(_slow, which=_LEADER, seconds=0.2)),
     Event("leader-1s", "The leader's syncs take 1 s", partial(_slow, which=_LEADER),
-          exception="Until the handover, a transaction can wait for two syncs."),
+          exception="Until the handover, a transaction can wait for several syncs."),
     Event("follower-hang", "A follower's disk hangs", partial(_hang, which=_FOLLOWER, turns=2)),
     Event("follower-1s", "A follower's syncs take 1 s", partial(_slow, which=_FOLLOWER, turns=2)),
     Event("all-1s", "All nodes' syncs take 1 s", partial(_slow, which=_ALL),
