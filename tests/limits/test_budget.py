@@ -54,6 +54,8 @@ class Loop:
 class Client(Guest):
     """A guest that always has input, and whose slots each cause `seconds` of work in a task."""
 
+    input_bytes = budget.SLOT_BYTES
+
     def __init__(self, loop: Loop, source: object, seconds: float, slots: int = -1) -> None:
         super().__init__(loop.budget, cast(socket.socket, None), None)
         self.iterations: list[int] = []
@@ -63,9 +65,9 @@ class Client(Guest):
         loop.budget.add(self, source)
 
     def admit(self) -> None:
-        self.use_slot()
+        self.source.readable[self] = None
 
-    def use_slot(self) -> None:
+    def use_slot(self) -> int:
         self.iterations.append(self._loop.iteration)
         self._loop.call_soon(lambda: self._loop.work(self._seconds))
         if len(self.iterations) == self._slots:
@@ -73,6 +75,7 @@ class Client(Guest):
             self.on_finished()
         else:
             self.source.readable[self] = None
+        return self.input_bytes
 
 
 @pytest.fixture
@@ -90,7 +93,26 @@ def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: 
     loop.run(20)
     assert loop.cpu_seconds == pytest.approx(20 * LOOP_SHARE, rel=0.05)
     iterations = [iteration for client in clients for iteration in client.iterations]
-    assert len(set(iterations)) == len(iterations), "at most one slot in each iteration"
+    assert len(set(iterations)) == len(iterations), "at most one full slot in each iteration"
+
+
+def test_small_slots_stay_within_the_share(loop: Loop) -> None:
+    for source in range(200):
+        Client(loop, source, 0.005).input_bytes = 1
+    loop.run(20)
+    assert loop.cpu_seconds == pytest.approx(20 * LOOP_SHARE, rel=0.05)
+
+
+def test_busy_loop_keeps_up_with_several_logins_per_iteration(loop: Loop) -> None:
+    def serve_other_clients() -> None:
+        loop.work(0.05)
+        for _ in range(3):
+            Client(loop, "application", 0.0005, slots=1).input_bytes = 100
+        loop.call_soon(serve_other_clients)
+
+    loop.call_soon(serve_other_clients)
+    loop.run(10)
+    assert len(loop.budget.guests()) <= 3
 
 
 def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
