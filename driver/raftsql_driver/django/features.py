@@ -37,6 +37,9 @@ _SKIPS: Final = {
         "dbshell.test_sqlite.SqliteDbshellCommandTestCase"
         ".test_non_zero_exit_status_when_path_to_db_is_path",
     },
+    "Every node supports JSON, so the backend runs no query to find out.": {
+        "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
+    },
     "The error message says raftsql instead of SQLite.": {
         "backends.sqlite.tests.Tests.test_check_database_version_supported",
     },
