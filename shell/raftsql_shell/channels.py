@@ -8,9 +8,11 @@ driver's rule for choosing a node. A node's answer is its response to a health c
 from __future__ import annotations
 
 import math
+import signal
 import ssl
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -148,8 +150,9 @@ class _Attempt:
             f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         )
         check: Any = self.channel.unary_unary("/grpc.health.v1.Health/Check")
-        self._check = check.future(b"", metadata=[(routing.METADATA_KEY, address.database)])
-        self._check.add_done_callback(partial(self._later, self._on_response))
+        with deferred_interrupts():
+            self._check = check.future(b"", metadata=[(routing.METADATA_KEY, address.database)])
+            self._check.add_done_callback(partial(self._later, self._on_response))
 
     def _on_response(self, call: Any) -> None:
         if call.code() is not grpc.StatusCode.UNAVAILABLE:
@@ -204,6 +207,30 @@ def open_channel(
     if resolved not in ("", node):  # The certificate must be valid for the name in the URL.
         options["grpc.ssl_target_name_override"] = node.rpartition(":")[0]
     return grpc.secure_channel(target, credentials, list(options.items()))
+
+
+@contextmanager
+def deferred_interrupts() -> Iterator[None]:
+    """Postpone KeyboardInterrupt until the block ends. Start every future and stream in this block.
+
+    grpcio first registers such a call, and then starts the thread that completes it. After an
+    interrupt between these steps, closing the channel would wait forever.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    interrupt = signal.default_int_handler
+    numbers = [number for number in signal.valid_signals() if signal.getsignal(number) is interrupt]
+    received = list[int]()
+    try:
+        for number in numbers:
+            signal.signal(number, lambda number, _: received.append(number))
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, interrupt)
+        if received:
+            raise KeyboardInterrupt
 
 
 def _milliseconds(seconds: float) -> int:

@@ -18,6 +18,7 @@ from raftsql.cli.main import COMMANDS, main
 from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_driver.errors import Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
+from tests.support.admin_cluster import AdminCluster
 
 
 def test_help_lists_every_command_with_description(capsys: pytest.CaptureFixture[str]) -> None:
@@ -255,6 +256,39 @@ def test_exits_quietly_on_interrupt(words: tuple[str, ...]) -> None:
         stderr = program.communicate(timeout=60)[1]
         connection.close()
     assert (program.returncode, stderr) == (130, "")
+
+
+INTERRUPTED_BACKUP = """
+import signal, sys, threading
+from grpc import _channel
+from raftsql.cli.main import main
+
+number, method, *arguments = sys.argv[1:]
+start_thread = _channel._run_channel_spin_thread
+
+def interrupt_and_start_thread(state):
+    is_chosen = sys._getframe(1).f_locals["method"].endswith(method.encode())
+    if is_chosen and threading.current_thread() is threading.main_thread():
+        signal.raise_signal(int(number))
+    start_thread(state)
+
+_channel._run_channel_spin_thread = interrupt_and_start_thread
+sys.exit(main(["backup", *arguments]))
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("number", "method"), [(signal.SIGINT, "Check"), (signal.SIGTERM, "Backup")]
+)
+def test_exits_if_interrupted_while_grpcio_starts_a_call(
+    nodes: AdminCluster, tmp_path: Path, number: int, method: str
+) -> None:
+    program = [sys.executable, "-c", INTERRUPTED_BACKUP, f"{number:d}", method]
+    command = [*program, str(tmp_path / "backup.db"), "--url", nodes.url]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert (result.returncode, result.stderr) == (130, "")
+    assert not any(tmp_path.iterdir())
 
 
 @pytest.mark.slow
