@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import Counter
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
@@ -96,11 +97,16 @@ def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: 
     assert len(set(iterations)) == len(iterations), "at most one full slot in each iteration"
 
 
-def test_small_slots_stay_within_the_share(loop: Loop) -> None:
-    for source in range(200):
-        Client(loop, source, 0.005).input_bytes = 1
+@pytest.mark.parametrize("seconds", [0.005, 0.025])
+def test_flood_of_small_slots_gets_no_more_than_full_ones(loop: Loop, seconds: float) -> None:
+    clients = [Client(loop, source, seconds) for source in range(200)]
+    for client in clients:
+        client.input_bytes = 1
     loop.run(20)
     assert loop.cpu_seconds == pytest.approx(20 * LOOP_SHARE, rel=0.05)
+    slots = Counter(iteration for client in clients for iteration in client.iterations)
+    assert max(slots.values()) <= 8
+    assert {slots[iteration] for iteration in sorted(slots)[10:]} == {1}, "after the first burst"
 
 
 def test_busy_loop_keeps_up_with_several_logins_per_iteration(loop: Loop) -> None:
