@@ -10,7 +10,7 @@ import asyncio
 import base64
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -219,6 +219,7 @@ def _credentials(header: str) -> str:
 # The OpenAPI description, generated from the request and response types of the endpoints.
 
 
+@cache
 def description() -> dict[str, Any]:
     types = [
         kind for endpoint in ENDPOINTS.values() for kind in (endpoint.body, *endpoint.responses)
