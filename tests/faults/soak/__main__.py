@@ -11,6 +11,9 @@ that an injected leak exceeds the limits.
 While a hypervisor steals CPU time, stalls reflect the load on the host. The test ignores those
 p99 latencies, and fails if too few others remain. If other programs share the machine, use --busy
 to compare the p99 latencies with the new cluster's instead. That comparison misses rare stalls.
+
+The latency checks need spare CPU time. The default rate can saturate two slow cores, and even a new
+cluster's median then varies twentyfold. Use a lower --rate on such a machine.
 """
 
 from __future__ import annotations
