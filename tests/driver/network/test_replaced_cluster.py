@@ -58,7 +58,7 @@ def test_connection_stays_bound_to_old_cluster_after_fork(fresh: Callable[[], st
     with closing(raftsql.connect(fresh(), autocommit=True)) as old:
         fresh()
         # Do what a fork does, but only to this cluster.
-        transport._clusters.pop(old._cluster.address.key).close_in_child()
+        transport._clusters.pop(old._cluster.address.key).after_fork()
         with pytest.raises(raftsql.OperationalError, match="another cluster"):
             old.execute("CREATE TABLE t(a)")
 

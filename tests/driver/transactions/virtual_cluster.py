@@ -79,12 +79,10 @@ class Client(BaseCluster):
     """The driver's transport."""
 
     _new_ticket = ThreadTicket
-    is_inherited = False
 
     def __init__(self, world: World, address: ConnInfo) -> None:
         super().__init__(address)
         self._world = world
-        self.streams = {}
         self.state.clock = world.now
 
     def request(self, step: Request) -> Any:
