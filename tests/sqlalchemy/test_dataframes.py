@@ -96,3 +96,10 @@ def test_polars_keeps_values_regardless_of_declared_type(engine: Engine) -> None
             polars.read_database(query, connection, execute_options=execute_args).item() == "many"
         )
     connection.close()
+
+
+def test_missing_pandas_date_is_null(engine: Engine) -> None:
+    pandas = pytest.importorskip("pandas")
+    dates = tuple(pandas.to_datetime([TIMESTAMP, None]))
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT ?, ?", dates).one() == (str(TIMESTAMP), None)
