@@ -146,8 +146,8 @@ def test_unreachable_node_has_no_tls_hint() -> None:
         assert hint("Connection refused", tls=tls) == ""
 
 
-def test_timeout_is_builtin_timeout_error() -> None:
+def test_timeout_is_not_builtin_timeout_error() -> None:
     for kind in (errors.TimedOut, errors.PoolTimeout):
         error = kind("timed out")
-        assert isinstance(error, TimeoutError)
+        assert not isinstance(error, TimeoutError)
         assert str(pickle.loads(pickle.dumps(error))) == "timed out"

@@ -157,3 +157,32 @@ def test_timed_out_transaction_is_not_retried() -> None:
         assert not caught.value.connection_invalidated
         assert stall.calls == 1
         engine.dispose()
+
+
+@pytest.mark.parametrize("limit", ["timeout", "statement_timeout"])
+@pytest.mark.parametrize("prefix", ["", "INSERT INTO slow "], ids=["read", "write"])
+def test_timeout_in_nested_transaction_is_not_hidden(
+    engine: Engine, limit: str, prefix: str
+) -> None:
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
+    with engine.connect() as connection:
+        driver = connection.connection.driver_connection
+        connection.exec_driver_sql("CREATE TABLE slow(a)")
+        connection.exec_driver_sql("INSERT INTO slow VALUES (1)")
+
+        def time_out() -> None:
+            with connection.begin_nested():
+                if limit == "timeout":
+                    driver.timeout = 0.5
+                else:
+                    driver.execute("PRAGMA statement_timeout = 200")
+                try:
+                    connection.exec_driver_sql(prefix + endless)
+                finally:
+                    driver.timeout = 60
+
+        with pytest.raises(DBAPIError) as caught:
+            time_out()
+        assert type(caught.value.orig) is raftsql.TimedOut
+        connection.rollback()
+        assert connection.exec_driver_sql("SELECT * FROM slow").all() == []

@@ -71,7 +71,7 @@ class Watches(Workload):
             await connection.close()
 
     async def _follow(self, connection: Any, seconds: float) -> None:
-        with suppress(TimeoutError, raftsql.Unavailable):
+        with suppress(TimeoutError, raftsql.TimedOut, raftsql.Unavailable):
             async with asyncio.timeout(seconds):
                 async for changes in connection.watch("seen", since=self._position):
                     for change in changes:
