@@ -95,11 +95,11 @@ class Database:
             self.floors[session] = max(acknowledged, self.floors.get(session, 0))
             if sequence in results:
                 return results[sequence]
-            if sequence <= self.floors[session]:
+            if sequence & f.SEQUENCE_MASK <= self.floors[session]:
                 return f.encode(
                     f.Failed(f.ErrorCode.SEQUENCE_ACKNOWLEDGED, 0, "already acknowledged")
                 )
-            for old in [item for item in results if item <= acknowledged]:
+            for old in [item for item in results if item & f.SEQUENCE_MASK <= acknowledged]:
                 del results[old]
         response = f.encode(work())
         self.index += 1

@@ -31,6 +31,7 @@ class Script:
     def __init__(self, *nodes: str, leader: str = "") -> None:
         self.clock = Clock()
         self.state = ClusterState(Routes(nodes or ("a:1", "b:2", "c:3")), self.clock)
+        self.state.session.random_bits = lambda _: 0  # Without tags, sequences are 1, 2, 3.
         self.state.routes.leader = leader
         self.requests: list[Request] = []
         self.sent: list[Send] = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from secrets import randbits
 from typing import Any
 
 import msgspec
@@ -340,6 +341,7 @@ def test_concurrent_first_writes_use_same_nonce() -> None:
     script = Script()
     one = retries.write(script.state, run(), script.clock.now + 10)
     two = retries.write(script.state, run(), script.clock.now + 10)
+    script.state.session.random_bits = randbits
     assert next(one).frame.nonce == next(two).frame.nonce
     one.send(opened(7))
     two.send(opened(7))

@@ -10,12 +10,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_driver.failover.session import AVOID_S, Routes, WriteSession
+from raftsql_common.frames import MAX_NUMBER, SEQUENCE_MASK, TAG_SHIFT
+from raftsql_driver.failover.session import AVOID_S, MAX_WRITES, Routes, WriteSession
 
 
 def test_sequences_count_up_from_one() -> None:
     session = WriteSession()
-    assert [session.next_sequence(), session.next_sequence(), session.next_sequence()] == [1, 2, 3]
+    sequences = [session.next_sequence() for _ in range(50)]
+    assert [sequence & SEQUENCE_MASK for sequence in sequences] == list(range(1, 51))
+    assert len({sequence >> TAG_SHIFT for sequence in sequences}) > 40
+    assert max(sequences) <= MAX_NUMBER
+
+
+def test_session_is_replaced_before_its_numbers_reach_the_tag() -> None:
+    session = WriteSession(number=7, acknowledged=MAX_WRITES - 1, _last=MAX_WRITES - 1)
+    assert session.is_ready(0)
+    session.acknowledge(session.next_sequence())
+    assert not session.is_ready(0)
 
 
 def test_floor_stops_at_oldest_pending_write() -> None:
@@ -33,7 +44,7 @@ def test_signal_handler_can_write_while_write_is_finished() -> None:
     class Interrupted(set[int]):
         def add(self, sequence: int) -> None:
             super().add(sequence)
-            taken.append(session.next_sequence())
+            taken.append(session.next_sequence() & SEQUENCE_MASK)
 
     taken: list[int] = []
     session._finished = Interrupted()
@@ -44,7 +55,7 @@ def test_signal_handler_can_write_while_write_is_finished() -> None:
 
 
 def test_sessions_have_unique_nonces() -> None:
-    assert WriteSession().nonce != WriteSession().nonce
+    assert WriteSession().choose_nonce() != WriteSession().choose_nonce()
 
 
 @given(st.permutations(range(1, 30)), st.integers(0, 29))

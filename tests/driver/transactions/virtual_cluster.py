@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -84,6 +85,7 @@ class Client(BaseCluster):
         super().__init__(address)
         self._world = world
         self.state.clock = world.now
+        self.state.session.random_bits = world.random_bits
 
     def request(self, step: Request) -> Any:
         node = self._world.cluster.nodes[int(step.node[-1])]
@@ -126,6 +128,7 @@ class World:
 
     def __init__(self) -> None:
         self.clock = Clock()
+        self.random_bits = Random(0).getrandbits
         self.isolated: set[Node] = set()
         self.sent: list[Any] = []
         """The leader's requests since the last call of `plan`, except for rollbacks."""

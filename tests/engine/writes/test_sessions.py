@@ -16,6 +16,7 @@ from raftsql.engine.writes import sessions
 from raftsql.sql import commands
 from raftsql.sql.access import AddUser, RemoveUser, Role
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, WriteSessionOpened
+from raftsql_common.frames import TAG_SHIFT
 from tests.support.engine import Log, dump, execute
 from tests.support.write_paths import BOTH_PATHS, only_path
 
@@ -38,6 +39,23 @@ def client(harness: Any) -> int:
 
 def rejection(result: Any) -> ErrorCode | None:
     return result.error_code if isinstance(result, Failed) else None
+
+
+def test_write_with_another_tag_changes_nothing(harness: Any, client: int) -> None:
+    own, other = 5 << TAG_SHIFT | 1, 6 << TAG_SHIFT | 1
+    first = harness.sql(INSERT, ["x"], session=client, sequence=own)
+    before = harness.machine.sessions.contents()
+    for sequence in (other, 1, other):
+        result = harness.sql(INSERT, ["y"], session=client, sequence=sequence, acknowledged=1)
+        assert rejection(result) is ErrorCode.SESSION_UNKNOWN
+        assert harness.machine.sessions.stored_result(client, sequence) is None
+        assert harness.machine.sessions.contents() == before
+        harness.reopen()
+    assert harness.sql(INSERT, ["x"], session=client, sequence=own) == first
+    harness.sql(INSERT, ["z"], session=client, sequence=own + 1, acknowledged=1)
+    late = harness.sql(INSERT, ["y"], session=client, sequence=other)
+    assert rejection(late) is ErrorCode.SESSION_UNKNOWN
+    assert harness.rows("SELECT b FROM t") == [("x",), ("z",)]
 
 
 def test_retry_is_applied_once_and_gets_original_result(harness: Any, client: int) -> None:
