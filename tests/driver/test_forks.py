@@ -141,7 +141,9 @@ def test_child_that_shuts_down_the_event_loop_leaves_parent_connected(program: P
         connection = runner.run(raftsql.AsyncConnection.connect(url))
         runner.run(connection.execute_fetchall("BEGIN IMMEDIATE"))
         runner.run(connection.execute_fetchall(INSERT, [1]))
+        streams = list(connection._cluster.streams.values())
         in_child(runner.close)
         runner.run(connection.commit())
+        assert not any(stream.closed for stream in streams)
         assert parent.execute("SELECT a FROM t").fetchall() == [(1,)]
     """)
