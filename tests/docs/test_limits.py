@@ -97,7 +97,7 @@ CONSTANTS = {
     "Time to reclaim": (
         f"{CLAIMS}.RESERVATION_ROUND_TRIPS {CLAIMS}.RESERVATION_MS {CLAIMS}.MAX_RESERVATION_MS"
     ),
-    "Replay of statements": "raftsql_driver.transactions.remote.MAX_EXTRA_HOLD_S",
+    "Replay of a transaction": "raftsql_driver.transactions.remote.MAX_EXTRA_HOLD_S",
     "Age of a replayed": f"{CLAIMS}.MAX_CLOCK_AGE_MS",
     "Size of a concurrent transaction": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
     "Duration of a statement in a concurrent": (
