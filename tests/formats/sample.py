@@ -1,7 +1,8 @@
 """Writes a sample of this release's files: `python -m tests.formats.sample`.
 
 The sample is `VERSION.tar.xz`, with a data directory, a backup of all databases, an archive, and
-the throwaway secrets that belong to them. Never replace the sample of a published release.
+the throwaway secrets that belong to them. `VERSION-frames.txt` records the driver's protocol.
+Never replace the sample of a published release.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from raftsql.storage.journal import Journal
 from raftsql_driver import IntegrityError, connect
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
+from tests.formats.frame_fields import describe_frames
 from tests.support.archive import archive_flags
 from tests.support.nodes import Node, raftsql, status_of, wait_until_archived
 from tests.support.ports import free_port
@@ -188,6 +190,8 @@ def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def main() -> None:
+    record = Path(__file__).with_name(f"{version('raftsql')}-frames.txt")
+    record.write_text("\n".join(describe_frames()) + "\n")
     with TemporaryDirectory() as root:
         _generate(Path(root))
         with tarfile.open(Path(__file__).with_name(f"{version('raftsql')}.tar.xz"), "w:xz") as tar:

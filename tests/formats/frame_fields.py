@@ -1,0 +1,65 @@
+"""Describes the driver's frames and the structures in them, with one line for each field."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+from msgspec import inspect
+
+from raftsql_common import frames
+
+ROOTS = frames.ClientFrame, frames.ServerFrame, frames.CommandResult, frames.Statement, frames.Many
+"""The last three are named here because the frames contain them as encoded bytes."""
+
+
+def describe_frames() -> list[str]:
+    """Return the tags, and each field's name, type and default."""
+    structs = (each for root in inspect.multi_type_info(ROOTS) for each in _structs_in(root))
+    return sorted({line for struct in structs for line in _describe(struct)})
+
+
+def _describe(struct: inspect.StructType) -> Iterator[str]:
+    name = struct.cls.__name__
+    if struct.tag is not None:
+        yield f"{name} has the {struct.tag_field} {struct.tag}"
+    for position, field in enumerate(struct.fields):
+        key = f"[{position}] " if struct.array_like else "."
+        line = f"{name}{key}{field.encode_name}: {_name_of(field.type)}"
+        if not field.required:
+            has_factory = field.default is msgspec.NODEFAULT
+            default = field.default_factory() if has_factory else field.default
+            line += f" = {msgspec.json.encode(default).decode()}"
+        yield line
+
+
+def _name_of(kind: inspect.Type) -> str:
+    if isinstance(kind, inspect.StructType):
+        return kind.cls.__name__
+    if isinstance(kind, inspect.EnumType):  # A receiver also rejects an unknown member.
+        return f"one of {sorted(member.value for member in kind.cls)}"
+    name = type(kind).__name__.removesuffix("Type").lower()
+    parts = ", ".join(map(_name_of, _parts_of(kind)))
+    return f"{name}[{parts}]" if parts else name
+
+
+def _structs_in(kind: inspect.Type) -> Iterator[inspect.StructType]:
+    if isinstance(kind, inspect.StructType):
+        yield kind
+    for part in _parts_of(kind):
+        yield from _structs_in(part)
+
+
+def _parts_of(kind: inspect.Type) -> tuple[inspect.Type, ...]:
+    match kind:
+        case inspect.StructType():
+            return tuple(field.type for field in kind.fields)
+        case inspect.UnionType():
+            return kind.types
+        case inspect.TupleType():
+            return kind.item_types
+        case inspect.DictType():
+            return kind.key_type, kind.value_type
+        case inspect.CollectionType():
+            return (kind.item_type,)
+    return ()
