@@ -16,7 +16,6 @@ See docs/decisions/0031-local-reads.md.
 
 from __future__ import annotations
 
-import logging
 import time
 from typing import Final
 
@@ -27,8 +26,6 @@ from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.util.jobs import OnError
 from raftsql_common.replica_status import Instant
 
-log = logging.getLogger("raftsql.replica")
-
 CHECK_SECONDS: Final = 0.1
 """Interval between updates of the status file."""
 
@@ -37,7 +34,7 @@ PAUSE_WAL_BYTES: Final = 16 << 20
 
 MAX_BLOCKED_RESTARTS: Final = 10
 """Maximum number of WAL restarts that another process may block while local reads are paused. The
-node attempts one restart per second."""
+node attempts one restart per second, and more often on a tight disk."""
 
 
 class LocalReads:
@@ -117,13 +114,7 @@ class LocalReads:
         is_stuck = blockage.repeats - self._excused_repeats >= MAX_BLOCKED_RESTARTS
         if is_stuck and not replica_loop.replica.suspended:
             self._blocked_at = None
+            replica_loop.installer.has_stuck_reader = True
             replica_loop.writer_thread.submit(
-                replica_loop.installer.evict_readers, _log, short=False
+                replica_loop.installer.evict_stuck_reader, short=False
             )
-
-
-def _log(_: None) -> None:
-    log.warning(
-        "evicted a local reader that kept the WAL from restarting. Its process may be suspended, or"
-        " stuck in a Python function"
-    )

@@ -11,6 +11,7 @@ from typing import Any
 import apsw
 import pytest
 
+from raftsql.engine import apply
 from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.errors import Diverged, Interrupted, StateMachineStopped, is_repairable
 from raftsql.engine.sqlite.authorizer import Authorizer
@@ -215,6 +216,25 @@ def test_leader_returns_large_result_of_a_write_that_it_has_to_replay(harness: H
     assert len(entry.payload) < 1000
     harness.machine.uncommitted.roll_back_sqlite()
     assert harness.apply(entry).rows == [[bytes(99999)]]
+
+
+def test_entries_before_divergence_may_need_more_transactions(
+    harness: Harness, follower: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pages that a replay writes depend on SQLite's cache, which the rollback has changed."""
+    before = [write(harness, "INSERT INTO other VALUES ('before')") for _ in range(3)]
+    entry = write(harness, "UPDATE t SET b = 0")
+    corrupt(follower, LOSE_ROW)
+    roll_back = follower.machine.roll_back
+
+    def lower_limit() -> None:
+        monkeypatch.setattr(apply, "MAX_REPLAY_BYTES", -1)
+        roll_back()
+
+    monkeypatch.setattr(follower.machine, "roll_back", lower_limit)
+    with pytest.raises(Diverged):
+        follower.batch(*before, entry)
+    assert follower.machine.applied.index == entry.index - 1
 
 
 def test_divergence_does_not_reveal_the_sql(
