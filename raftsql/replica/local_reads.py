@@ -60,12 +60,13 @@ class LocalReads:
         replica_loop = self._replica_loop
         replica = replica_loop.replica
         # While a backup, a checksum or one of the node's clients holds the oldest read view, a
-        # pause would not let the WAL restart.
+        # pause would not let the WAL restart. At the hard bound, the node closes those views too.
         is_large = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle
         )
         self._check_for_stuck_reader(is_large)
-        is_paused = is_large and not self._is_held_by_client()
+        is_over_bound = replica_loop.machine.wal_bytes > replica_loop.checkpoints.bound_bytes
+        is_paused = is_over_bound or (is_large and not self._is_held_by_client())
         is_usable = not (is_paused or replica.suspended or replica.node.removed)
         timeout_ms = replica_loop.timeout_policy.defaults.statement_ms
         self._shared.publish(self._current_at() if is_usable else None, timeout_ms)

@@ -27,9 +27,12 @@ from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.files.stores import open_stores
 from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.sql.commands import CommandKind
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
+from raftsql_common.replica_status import STATUS_FILE, decode_status
 from tests.support.running_replica import CLUSTER_ID, RunningReplica, Transport, running
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +105,7 @@ def wal_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     monkeypatch.setattr(apply, "replay", measured)
     monkeypatch.setattr(DiskSpace, "wal_space_bytes", lambda _: 0)
-    monkeypatch.setattr(rules, "MAX_REPLAY_WAIT_MS", 60_000)  # The machine may be busy.
+    monkeypatch.setattr(rules, "MAX_REPLAY_RETRIES", 600)  # The machine may be busy.
     return sizes
 
 
@@ -162,7 +165,7 @@ async def test_backlog_evicts_stuck_local_reader(tmp_path: Path, wal_sizes: list
 async def test_backlog_passes_view_that_node_cannot_close(
     tmp_path: Path, wal_sizes: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rules, "MAX_REPLAY_WAIT_MS", rules.REPLAY_RETRY_MS)
+    monkeypatch.setattr(rules, "MAX_REPLAY_RETRIES", 1)
     await fall_behind(tmp_path / "node")
     async with catching_up(tmp_path / "node") as node:
         monkeypatch.setattr(node.local_reads, "start", lambda: None)
@@ -179,3 +182,32 @@ async def test_backlog_does_not_wait_on_roomy_disk(
     async with catching_up(tmp_path / "node") as node:
         monkeypatch.setattr(node.replica_loop.checkpoint_runner, "empty_wal", pytest.fail)
         await node.catch_up()
+
+
+async def test_leader_does_not_wait_for_its_own_entries(
+    tmp_path: Path, wal_sizes: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path / "node") as node:
+        monkeypatch.setattr(node.replica_loop.checkpoint_runner, "empty_wal", pytest.fail)
+        await node.write("CREATE TABLE t(a)")
+        with reading(node.replica_loop.stores.database):
+            await node.write("INSERT INTO t VALUES (zeroblob(?))", 2 * WRITE_BYTES)
+            await node.propose(CommandKind.VERIFY, b"")
+
+
+async def test_hard_bound_pauses_local_reads_beside_backup(
+    tmp_path: Path, wal_sizes: list[int]
+) -> None:
+    await fall_behind(tmp_path / "node")
+    async with catching_up(tmp_path / "node") as node:
+        await node.catch_up()
+        status = node.path.with_name(STATUS_FILE)
+
+        def is_usable() -> bool:
+            current = decode_status(status.read_bytes())
+            return current is not None and current.current_at is not None
+
+        await until(is_usable)
+        with node.replica_loop.installer.jobs.run(), reading(node.path):
+            await node.write("INSERT INTO t VALUES (zeroblob(?))", 4 * WRITE_BYTES)
+            await until(lambda: not is_usable())

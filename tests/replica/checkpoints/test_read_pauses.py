@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -127,3 +128,23 @@ def test_only_the_hard_bound_ends_a_result_that_is_too_large_to_store(
         node.step()
     with nullcontext() if has_room else pytest.raises(Rejected, match="no room"):
         assert node.readers.next_page(cursor).length == 1
+
+
+def test_hard_bound_closes_view_that_opened_during_slow_copy(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No write follows, as when a replay waits for the restart."""
+    monkeypatch.setattr(rules, "MIN_BOUND_BYTES", 0)
+    node.space_bytes = 0
+    node.begin()
+    node.step(20)
+    while node.checkpoints.read_pause_began_ms is None:
+        node.tick()
+    with patch.object(node.jobs, "copy", return_value=None):
+        while node.checkpoints.read_pause_began_ms is not None:
+            node.tick()
+        late = node.begin()
+    for _ in range(20):
+        node.tick()
+    assert node.machine.wal_bytes == 0
+    assert not node.end(late)
