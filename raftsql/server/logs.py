@@ -11,6 +11,7 @@ import json
 import logging
 import os
 import re
+import shlex
 import shutil
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
@@ -163,11 +164,12 @@ def exit_code(failure: BaseException) -> int:
 def _replacement_steps(context: ExitContext) -> str:
     """Return the steps for replacing the node, as the corrupted-node runbook describes them."""
     directory, url = context.directory.absolute(), next(iter(context.others), "HOST:PORT")
+    move = "mv {0} {0}.corrupted".format(shlex.quote(str(directory)))
+    if directory.is_symlink():  # Keep the link, so that the new data goes to the same disk.
+        target = shlex.quote(str(directory.resolve()))
+        move = f"mv {target} {target}.corrupted && mkdir {target}"
     if context.database:
-        return (
-            f"To copy the database {context.database} from the other nodes, run:\n"
-            f"    mv {directory} {directory}.corrupted"
-        )
+        return f"To copy the database {context.database} from the other nodes, run:\n    {move}"
     start = "start it with the same settings"
     if context.numbered:
         start += ", but without node_id, because IDs are never reused"
@@ -176,7 +178,7 @@ def _replacement_steps(context: ExitContext) -> str:
     return (
         "To replace this node (docs/operations/runbooks/corrupted-node.md):\n"
         f"    raftsql remove {context.node or 'N'} --url {url}\n"
-        f"    mv {directory} {directory}.corrupted\n"
+        f"    {move}\n"
         f"then {start}"
     )
 
@@ -209,7 +211,8 @@ def _permission_hint(path: Path, directory: Path) -> str:
             f"The file system of {path} is read-only, which may indicate a disk failure. Make it"
             " writable and restart the node"
         )
+    target = shlex.quote(str(directory.resolve()))  # `chown -R` doesn't follow a link.
     return (
         f"{path} is not writable by this user, possibly because another user ran the node before."
-        f" Run `chown -R {os.geteuid()} {directory.absolute()}` and restart the node"
+        f" Run `chown -R {os.geteuid()} {target}` and restart the node"
     )
