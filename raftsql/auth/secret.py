@@ -141,7 +141,7 @@ def read_secret(file: str, *, is_new: bool) -> ClusterSecret:
 
     If `is_new` is true and the file doesn't exist, create it. Raises SecretFileError.
     """
-    path = Path(file).expanduser()
+    path = Path(file)
     try:
         if is_new and not path.exists():
             _create(path)

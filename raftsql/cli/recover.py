@@ -20,7 +20,7 @@ from raftsql.databases.catalog import ABANDONED_SUFFIX, Catalog, decode_catalog
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import StoppedDatabase
-from raftsql.server.settings import address
+from raftsql.server.settings import address, parse_path
 from raftsql.storage.datadir import database_directories, is_data_dir
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
@@ -33,7 +33,7 @@ RESCUE: Final = "docs/guides/databases.md#rescue-a-database"
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     """Print the recovery plan, carry it out if --yes is given, and return the exit code."""
     parser.add_argument(
-        "--data-dir", type=Path, required=True, metavar="DIR",
+        "--data-dir", type=parse_path, required=True, metavar="DIR",
         help="Data directory of the surviving node, which must be stopped",
     )  # fmt: skip
     parser.add_argument(

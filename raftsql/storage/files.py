@@ -105,6 +105,8 @@ class Files:
             if path.is_dir():
                 return
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", str(path))
+        if problem := link_problem(path):
+            raise FileNotFoundError(errno.ENOENT, problem)
         self.make_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
         self.sync_directory(path.parent)
@@ -149,6 +151,14 @@ MAX_METADATA_BYTES = 16 << 20
 
 class CorruptMetadata(ValueError):
     """A metadata file failed its checksum."""
+
+
+def link_problem(path: Path) -> str:
+    """Describe the dangling symbolic link in `path`, or return an empty string if it has none."""
+    for link in (path, *path.parents):
+        if os.path.islink(link) and not link.exists():
+            return f"{link} is a symbolic link to {os.path.realpath(link)}, which does not exist"
+    return ""
 
 
 def write_metadata(files: Files, path: Path, values: Mapping[str, Any]) -> None:
