@@ -30,3 +30,25 @@ def test_opens_another_database_from_main(browser: Browser, tmp_path: Path) -> N
         assert not browser.go("sql").find("textarea").get_property("value")
     finally:
         consoles.end()
+
+
+COUNT_LINES = """
+const cell = document.querySelector('.databases td:last-child');
+cell.textContent = arguments[0];
+return [...document.querySelectorAll('.databases th, .databases td:not(:last-child)')].map(each => {
+  const range = document.createRange();
+  range.selectNodeContents(each);
+  return new Set([...range.getClientRects()].map(rect => Math.round(rect.bottom))).size;
+});
+"""
+
+
+def test_long_problem_does_not_wrap_the_other_columns(browser: Browser, tmp_path: Path) -> None:
+    consoles = Consoles(tmp_path, 1)
+    try:
+        raftsql("database", "create", "orders", "--url", consoles.url).check_returncode()
+        browser.open(consoles.pages[0]).see("healthy", ".databases")
+        assert set(browser.run(COUNT_LINES, "writes are rejected; " * 30)) == {1}
+        assert not browser.horizontal_overflow()
+    finally:
+        consoles.end()
