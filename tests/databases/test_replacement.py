@@ -165,13 +165,21 @@ def test_process_that_only_claims_address_replaces_nothing(
     assert impostor.status()["node_id"] is None
 
 
-def test_removed_node_joins_again_after_restart(cluster: Cluster, admin: AdminClient) -> None:
+@pytest.mark.parametrize("is_link", [False, True], ids=["directory", "link"])
+def test_removed_node_joins_again_after_restart(
+    cluster: Cluster, admin: AdminClient, is_link: bool
+) -> None:
     node = next(node for node in cluster.nodes if not node.is_leader())
     old = node.status()["node_id"]
     node.stop()  # Its log ends before the removal.
     admin.call("RemoveMember", seconds=30, node=old)
+    data = node.directory
+    if is_link:
+        data = data.rename(data.with_name("larger-disk"))
+        node.directory.symlink_to(data)
     assert_has_rejoined(node.start())
-    assert (node.directory.with_suffix(f".removed-{old}") / "database.db").exists()
+    assert (data.with_suffix(f".removed-{old}") / "database.db").exists()
+    assert node.directory.samefile(data)
 
 
 def test_removed_node_joins_again_if_nobody_responded_at_its_start(

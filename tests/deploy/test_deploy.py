@@ -99,7 +99,8 @@ def test_image_runs_as_non_root_user_with_health_check() -> None:
     assert str(settings.data_dir).startswith(last["VOLUME"])
 
 
-def test_compose_nodes_join_each_other() -> None:
+def test_compose_nodes_join_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/var/lib/raftsql")
     composed = yaml.safe_load((DEPLOY / "docker-compose.yml").read_text())
     locations = set()
     for name, service in composed["services"].items():
@@ -109,7 +110,7 @@ def test_compose_nodes_join_each_other() -> None:
         locations |= set(settings.join)
         data_volume, shared = service["volumes"]
         assert data_volume == f"{name}:/var/lib/raftsql"
-        assert shared == "secret:/var/lib/raftsql" + settings.secret_file.removeprefix("~")[:9]
+        assert shared == f"secret:{Path(settings.secret_file).parent}"
         assert all(port.startswith("127.0.0.1:") for port in service["ports"])
     assert locations == {f"{name}:4001" for name in composed["services"]}
     assert set(composed["volumes"]) == {*composed["services"], "secret"}

@@ -27,6 +27,7 @@ from tests.operations.test_fatal_writes import HANG
 from tests.support.admin_cluster import corrupt_table, modify_offline
 from tests.support.incidents import DIVERGED_STATEMENT, KEPT_DATA, WRONG_CLOCK
 from tests.support.nodes import Cluster, Node, wait_until_archived
+from tests.support.nodes import raftsql as run_raftsql
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -291,6 +292,13 @@ def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
             return "reserve" in error_of(tenants, "orders", small)
 
         wait_until(is_rejected, "a rejected write")
+
+        def lists_rejection(node: Node) -> bool:
+            listed = run_raftsql("database", "list", "--json", "--url", node.url).stdout
+            problems = {each["name"]: each["problem"] or "" for each in json.loads(listed)}
+            return all("rejected" in problems[name] for name in ("main", "orders"))
+
+        wait_until(lambda: all(map(lists_rejection, tenants.nodes)), "every node to list it")
         with pytest.raises(CommandError, match="disk space"):
             call(tenants.url_of(""), "CreateDatabase", name="more")
         operator = tenants.operator()

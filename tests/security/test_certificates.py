@@ -146,6 +146,22 @@ def test_error_names_invalid_certificate_file(tmp_path: Path) -> None:
             Certificates(*bad)
 
 
+def test_reload_follows_swapped_link(tmp_path: Path) -> None:
+    nodes, link = Authority(tmp_path, "nodes"), tmp_path / "current"
+    for version in "old", "new":
+        (tmp_path / version).mkdir()
+        for file, name in zip(nodes.sign("node"), ("crt", "key"), strict=True):
+            file.rename(tmp_path / version / name)
+    link.symlink_to("old")
+    settings = settings_of(tmp_path, tls_cert=str(link / "crt"), tls_key=str(link / "key"))
+    certificates = load_tls(settings, new_secret()).dialer.certificates
+    assert certificates is not None
+    assert not certificates.refresh()
+    link.unlink()
+    link.symlink_to("new")
+    assert certificates.refresh()
+
+
 def test_server_context_reflects_earlier_refresh(tmp_path: Path) -> None:
     """Incoming and outgoing connections share the certificate, and either kind of connection can
     trigger a reload.

@@ -58,6 +58,25 @@ def test_printed_configuration_round_trips(tmp_path: Path) -> None:
     assert "# not set" in format_configuration(parse_configuration())
 
 
+def test_expands_home_in_every_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    key = Path(write_key_file(tmp_path))
+    flags = "--data-dir", "~/data", "--archive-key-file", f"~/{key.name}"
+    settings = parse_settings(*flags, RAFTSQL_ARCHIVE_TO="~/archive", RAFTSQL_AUDIT_LOG="logs/~")
+    assert settings.data_dir == tmp_path / "data"
+    assert settings.archive_to == str(tmp_path / "archive")
+    assert settings.archive_key_file == str(key)
+    assert settings.secret_file == str(tmp_path / ".raftsql/secret")
+    assert settings.audit_log == "logs/~"
+
+
+def test_missing_home_directory_names_the_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HOME", raising=False)
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    assert "secret_file" in settings_error()
+    assert parse_settings("--secret-file", "/etc/secret").secret_file == "/etc/secret"
+
+
 def test_redacts_password_in_url(tmp_path: Path) -> None:
     key = "--archive-key-file", write_key_file(tmp_path)
     text = format_configuration(

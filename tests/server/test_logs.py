@@ -6,6 +6,7 @@ import errno
 import json
 import logging
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -155,7 +156,7 @@ def test_permission_error_names_unwritable_file(
     monkeypatch.setattr(os, "access", lambda path, mode: path != unwritable or mode == os.F_OK)
     text = exit_message(failure, ExitContext(tmp_path))
     assert text.startswith(f"{failure}. {unwritable} is not writable")
-    assert f"chown -R {os.geteuid()} {tmp_path}" in text
+    assert f"chown -R {os.geteuid()} '{tmp_path.resolve()}'" in text
 
 
 def test_permission_error_outside_data_directory_has_no_hint(tmp_path: Path) -> None:
@@ -188,6 +189,18 @@ def test_unrecoverable_error_lists_replacement_commands(failure: Exception) -> N
         "    mv /var/d /var/d.corrupted",
         "then start it with the same settings",
     ]
+
+
+def test_replacement_steps_keep_a_linked_directory_on_its_disk(tmp_path: Path) -> None:
+    link, disk = tmp_path / "data", tmp_path / "disk"
+    (disk / "journal").mkdir(parents=True)
+    link.symlink_to(disk)
+    message = exit_message(UNRECOVERABLE_ERRORS[0], ExitContext(link))
+    (move,) = (line for line in message.splitlines() if line.startswith("    mv "))
+    subprocess.run(move, shell=True, check=True)
+    assert link.samefile(disk)
+    assert not list(link.iterdir())
+    assert (tmp_path / "disk.corrupted/journal").exists()
 
 
 def test_replacement_steps_mention_settings_that_must_change() -> None:

@@ -35,6 +35,17 @@ def test_lock_error_names_owning_process(tmp_path: Path) -> None:
     DataDir.open(tmp_path, Files()).close()
 
 
+def test_lock_excludes_a_node_that_uses_another_link(tmp_path: Path) -> None:
+    (tmp_path / "disk").mkdir()
+    for name in "a", "b":
+        (tmp_path / name).symlink_to("disk")
+    created = DataDir.create(tmp_path / "a", Files(), IDENTITY)
+    with pytest.raises(DataDirError, match="in use"):
+        DataDir.open(tmp_path / "b", Files())
+    created.close()
+    DataDir.open(tmp_path / "b", Files()).close()
+
+
 def test_rejects_directory_with_other_files(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("user data")
     with pytest.raises(DataDirError, match=r"thesis\.tex"):
