@@ -82,7 +82,9 @@ def pytest_configure(config: pytest.Config) -> None:
         # A node that a test kills can't remove its temporary files.
         directory = TemporaryDirectory(prefix="t", ignore_cleanup_errors=True)
         os.chmod(directory.name, 0o711)  # Some tests run a process as another user.
-        os.environ["TMPDIR"] = directory.name
+        link = Path(directory.name, "é t")  # Keep it short, for the paths of Unix sockets.
+        link.symlink_to(".")
+        os.environ["TMPDIR"] = str(link)
         config.add_cleanup(directory.cleanup)
     config.add_cleanup(real_nodes.fork_server.close)
 
@@ -124,6 +126,20 @@ def pytest_xdist_auto_num_workers() -> int:
     """
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
     return min(cores + 1, MAX_WORKERS)
+
+
+@pytest.fixture(scope="session")
+def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytest.TempPathFactory]:
+    """Put `tmp_path` and its relatives behind a symbolic link, with a space and an accent."""
+    link, mktemp = tmp_path_factory.getbasetemp() / "ln", tmp_path_factory.mktemp
+    link.symlink_to(".")
+
+    def behind_link(basename: str, numbered: bool = True) -> Path:
+        return link / mktemp(f"é {basename}", numbered).name
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tmp_path_factory, "mktemp", behind_link)
+        yield tmp_path_factory
 
 
 @pytest.fixture

@@ -185,7 +185,7 @@ def test_backup_does_not_replace_special_file(
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     assert main(["backup", str(pipe), "--force", "--url", unused_address]) == 1
-    assert str(pipe) in capsys.readouterr().err
+    assert str(pipe.resolve()) in capsys.readouterr().err
     assert pipe.is_fifo()
 
 

@@ -108,7 +108,7 @@ def test_forwarded_port_reaches_the_database(cluster: Databases, monkeypatch) ->
 
 def test_commands_act_on_the_database_in_the_url(cluster: Databases, tmp_path: Path) -> None:
     backup = tmp_path / "shop.db"
-    shell = nodes.raftsql(cluster.url_of("shop"), "-c", WHERE, "-c", f".backup {backup}")
+    shell = nodes.raftsql(cluster.url_of("shop"), "-c", WHERE, "-c", f".backup '{backup}'")
     assert "shop" in shell.stdout.split(), shell.stderr
     assert query_file(backup, WHERE) == [("shop",)]
     cluster.run("shop", "verify", "--file", backup)

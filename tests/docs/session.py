@@ -101,6 +101,10 @@ class Session:
             text = text.replace(documented, actual)
         return text
 
+    def _to_command(self, line: str) -> str:
+        """Like `to_actual`, but quote the session's directory for the shell."""
+        return self.to_actual(line).replace(str(self.directory), shlex.quote(str(self.directory)))
+
     def to_documented(self, text: str) -> str:
         """Replace this test's addresses and paths with the documented ones."""
         for documented, actual in self.substitutions.items():
@@ -142,7 +146,7 @@ class Session:
         if command.startswith("#"):
             return
         if assigned := re.fullmatch(r"export (\w+)=(.*)", command):
-            value = shlex.split(self.to_actual(assigned[2]))
+            value = shlex.split(self._to_command(assigned[2]))
             self.environment[assigned[1]] = value[0] if value else ""
         elif SERVICES.match(command):
             self.serve(command)
@@ -152,7 +156,7 @@ class Session:
     def finish(self, command: str, *, expect_failure: bool = False) -> None:
         """Run a command to completion, and check its exit status."""
         result = subprocess.run(
-            ["bash", "-o", "pipefail", "-c", self.to_actual(command)],
+            ["bash", "-o", "pipefail", "-c", self._to_command(command)],
             cwd=self.directory, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True,
             text=True, timeout=COMMAND_SECONDS, check=False,
         )  # fmt: skip
@@ -172,7 +176,7 @@ class Session:
 
     def serve_node(self, line: str) -> str:
         """Start one node, wait until it responds, and return its address."""
-        words = shlex.split(self.to_actual(line))
+        words = shlex.split(self._to_command(line))
         address = words[words.index("--listen") + 1]
         log = self._start(line, words)
         wait_until(lambda: self._serves(line, log, address), f"a response from {line}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -78,7 +79,8 @@ class Operator:
             self._systemctl(words[1])
             return subprocess.CompletedProcess(words, 0, "", "")
         for documented, actual in self._substitutions.items():
-            command = command.replace(documented, actual)
+            is_path = actual.startswith("/")
+            command = command.replace(documented, shlex.quote(actual) if is_path else actual)
         return subprocess.run(
             ["bash", "-c", command], env=self._environment, cwd=self._directory, text=True,
             capture_output=True, timeout=COMMAND_SECONDS, check=False, stdin=subprocess.DEVNULL,

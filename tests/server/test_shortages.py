@@ -61,7 +61,7 @@ def test_journal_waits_for_a_descriptor_but_not_forever(tmp_path: Path) -> None:
 
 def test_writer_waits_for_a_temporary_file(tmp_path: Path) -> None:
     vfs = ClockVFS("")
-    with closing(apsw.Connection(str(tmp_path / "d"), vfs=vfs.vfs_name)) as connection:
+    with closing(apsw.Connection(str(tmp_path.resolve() / "d"), vfs=vfs.vfs_name)) as connection:
         with no_descriptors(10) as pauses:
             connection.execute("CREATE TEMP TABLE t AS SELECT randomblob(4000000)")
         assert pauses

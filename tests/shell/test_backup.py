@@ -21,7 +21,7 @@ def test_corrupted_backup_leaves_no_file(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
     server.corrupt_backup = True
-    assert "corrupted" in shell.type(f".backup {tmp_path}/copy.db")
+    assert "corrupted" in shell.type(f".backup '{tmp_path}/copy.db'")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -33,16 +33,16 @@ def test_restore_rejects_file_with_unmerged_wal(
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "elsewhere/link.db").symlink_to(tmp_path / "copy.db")
     for name in ("copy.db", "elsewhere/link.db"):
-        assert "was not closed" in shell.type(f".restore {tmp_path}/{name} --yes")
+        assert "was not closed" in shell.type(f".restore '{tmp_path}/{name}' --yes")
     assert not server.restored
 
 
 def test_backup_and_restore_round_trip(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
-    shell.type(f".backup {tmp_path}/copy.db")
+    shell.type(f".backup '{tmp_path}/copy.db'")
     assert (tmp_path / "copy.db").read_bytes() == COPY
-    shell.type(f".restore {tmp_path}/copy.db --yes --foreign")
+    shell.type(f".restore '{tmp_path}/copy.db' --yes --foreign")
     assert server.restored
 
 
@@ -55,7 +55,7 @@ def test_schema_shows_no_control_characters(shell: CapturingShell) -> None:
 
 def test_backup_rejects_path_with_existing_wal(shell: CapturingShell, tmp_path: Path) -> None:
     (tmp_path / "copy.db-wal").write_bytes(b"of another database")
-    assert "copy.db-wal" in shell.type(f".backup {tmp_path}/copy.db")
+    assert "copy.db-wal" in shell.type(f".backup '{tmp_path}/copy.db'")
     assert not (tmp_path / "copy.db").exists()
 
 
@@ -66,14 +66,14 @@ def test_backup_rejects_path_with_existing_wal(shell: CapturingShell, tmp_path: 
 def test_backup_rejects_name_of_other_format(
     shell: CapturingShell, tmp_path: Path, name: str, flag: str
 ) -> None:
-    assert flag in shell.type(f".backup {tmp_path}/{name}")
+    assert flag in shell.type(f".backup '{tmp_path}/{name}'")
     assert list(tmp_path.iterdir()) == []
 
 
 def test_backup_follows_symbolic_link(shell: CapturingShell, tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "newest.db").symlink_to(tmp_path / "disk/copy.db")
-    shell.type(f".backup {tmp_path}/newest.db")
+    shell.type(f".backup '{tmp_path}/newest.db'")
     assert (tmp_path / "disk/copy.db").read_bytes() == COPY
 
 
@@ -82,7 +82,7 @@ def test_restore_reports_unknown_outcome_if_leader_fails_after_upload(
 ) -> None:
     (tmp_path / "copy.db").write_bytes(COPY)
     server.dies_restoring = True
-    assert "may have been applied" in shell.type(f".restore {tmp_path}/copy.db --yes --foreign")
+    assert "may have been applied" in shell.type(f".restore '{tmp_path}/copy.db' --yes --foreign")
 
 
 def query_dump(dump: str, query: str) -> list[tuple[object, ...]]:
@@ -154,5 +154,5 @@ def test_dump_warns_about_contentless_full_text_table(shell: CapturingShell) -> 
 
 def test_backup_does_not_overwrite_special_file(shell: CapturingShell, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
-    assert "not a regular file" in shell.type(f".backup {tmp_path}/pipe --force")
+    assert "not a regular file" in shell.type(f".backup '{tmp_path}/pipe' --force")
     assert (tmp_path / "pipe").is_fifo()

@@ -26,7 +26,7 @@ def test_shell_names_and_switches_its_database(tmp_path: Path) -> None:
         admin = CapturingShell(url_of(nodes))
         tenant = CapturingShell(url_of(nodes, "orders-app", "orders"))
         with closing(admin.client.connection), closing(tenant.client.connection):
-            assert "leaves out: billing, orders" in admin.type(f".backup {tmp_path}/main.db")
+            assert "leaves out: billing, orders" in admin.type(f".backup '{tmp_path}/main.db'")
             assert "no such database" in admin.type(".use shop")
             admin.type(".use billing")
             assert "| billing |" in admin.type("SELECT * FROM t;")

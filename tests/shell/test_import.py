@@ -34,7 +34,7 @@ def table(server: ShellServer, shell: CapturingShell) -> CapturingShell:
 
 def load(shell: CapturingShell, path: Path, content: str | bytes, options: str = "") -> str:
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
-    return shell.type(f".import {path} t {options}")
+    return shell.type(f".import '{path}' t {options}")
 
 
 def rows(server: ShellServer) -> list[tuple[object, ...]]:
@@ -266,7 +266,7 @@ def test_imports_from_named_pipe(
     os.mkfifo(pipe)
     writer = threading.Thread(target=pipe.write_text, args=("1,x\n",))
     writer.start()
-    assert table.type(f".import {pipe} t").startswith("1 row imported")
+    assert table.type(f".import '{pipe}' t").startswith("1 row imported")
     writer.join()
     assert rows(server) == [(1, "x")]
 

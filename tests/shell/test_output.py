@@ -98,7 +98,7 @@ def test_short_output_bypasses_pager(
 def test_long_output_goes_to_pager_in_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LINES", "10")
     monkeypatch.setenv("COLUMNS", "80")
-    outputs.write_paged(["line\n"] * 12, f"cat > {tmp_path}/paged")
+    outputs.write_paged(["line\n"] * 12, f"cat > '{tmp_path}/paged'")
     assert (tmp_path / "paged").read_text() == "line\n" * 12
 
 
@@ -141,7 +141,7 @@ def test_ctrl_c_is_ignored_while_output_program_keeps_running(tmp_path: Path) ->
     """
     output = Output(StringIO())
     path = tmp_path / "read"
-    output.redirect(f"|trap '' INT; cat > {path}; kill -INT $PPID; echo more >> {path}")
+    output.redirect(f"|trap '' INT; cat > '{path}'; kill -INT $PPID; echo more >> '{path}'")
     output.write(["a\n"])
     output.restore()
     assert path.read_text() == "a\nmore\n"

@@ -126,7 +126,7 @@ def test_ctrl_d_declines_confirmation(
 ) -> None:
     (tmp_path / "copy.db").write_bytes(COPY)
     terminal = open_terminal(server.url)
-    terminal.prompted().type(f".restore {tmp_path}/copy.db --foreign\r")
+    terminal.prompted().type(f".restore '{tmp_path}/copy.db' --foreign\r")
     terminal.see("[y/N]").type(CTRL_D).see("canceled")
     terminal.enter("SELECT 40 + 2 AS answer;").see("│     42 │")
 
@@ -137,7 +137,7 @@ def test_edit_reports_invalid_utf8(
     editor = tmp_path / "editor"
     editor.write_text("#!/bin/sh\nprintf '\\377' > \"$1\"\n")
     editor.chmod(0o700)
-    terminal = open_terminal(server.url, environment={"VISUAL": str(editor)})
+    terminal = open_terminal(server.url, environment={"VISUAL": f"'{editor}'"})
     terminal.enter(".edit").see("invalid start byte")
     terminal.enter("SELECT 40 + 2 AS answer;").see("│     42 │")
 

@@ -48,14 +48,14 @@ def test_dump_and_backup_recreate_database(node: Node, tmp_path: Path) -> None:
     assert run(node.url, stdin_data=script).returncode == 0
     before = run(node.url, "-c", ".dump").stdout
     assert "CAST(x'ff41' AS TEXT),0.1" in before
-    assert run(node.url, "-c", f".backup {tmp_path}/copy.db").returncode == 0
+    assert run(node.url, "-c", f".backup '{tmp_path}/copy.db'").returncode == 0
     (tmp_path / "dump.sql").write_text(before)
     drops = "DROP TABLE t; DROP TABLE o; DROP TABLE words; DROP TABLE f"
     dropped = run(node.url, "-c", drops, "-f", str(tmp_path / "dump.sql"))
     assert (dropped.returncode, dropped.stderr) == (0, "")
     assert run(node.url, "-c", ".dump").stdout == before
     run(node.url, "-c", "DROP TABLE t")
-    restored = run(node.url, "-c", f".restore {tmp_path}/copy.db --yes")
+    restored = run(node.url, "-c", f".restore '{tmp_path}/copy.db' --yes")
     assert restored.returncode == 0
     assert run(node.url, "-c", ".dump").stdout == before
 
@@ -72,8 +72,8 @@ def test_csv_import_and_export_round_trip(node: Node, tmp_path: Path) -> None:
     content = "id,name\n" + "".join(f"{k},name {k}\n" for k in range(20_000))
     (tmp_path / "t.csv").write_text(content)
     result = run(
-        *(node.url, "-c", f".import {tmp_path}/t.csv t"),
-        *("-c", f".import {tmp_path}/t.csv u --atomic", "-c", "SELECT * FROM t ORDER BY id"),
+        *(node.url, "-c", f".import '{tmp_path}/t.csv' t"),
+        *("-c", f".import '{tmp_path}/t.csv' u --atomic", "-c", "SELECT * FROM t ORDER BY id"),
     )
     assert (result.returncode, result.stdout) == (0, content)
     counted = run(node.url, "--no-headers", "-c", "SELECT count(*) FROM u")

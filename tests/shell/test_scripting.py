@@ -149,7 +149,7 @@ def test_error_in_nested_script_names_file_and_stops_caller(
 ) -> None:
     inner, outer = tmp_path / "inner.sql", tmp_path / "outer.sql"
     inner.write_text("SELECT 1 AS a;\nSELEKT 2;\n")
-    outer.write_text(f".read {inner}\nSELECT 3 AS c;\n")
+    outer.write_text(f".read '{inner}'\nSELECT 3 AS c;\n")
     result = run(server.url, "-f", str(outer))
     assert (result.returncode, result.stdout) == (1, "a\n1\n")
     assert f"{inner}:2: error" in result.stderr
@@ -157,7 +157,7 @@ def test_error_in_nested_script_names_file_and_stops_caller(
 
 def test_detects_recursive_read(server: ShellServer, tmp_path: Path) -> None:
     script = tmp_path / "snake.sql"
-    script.write_text(f".read {script}\n")
+    script.write_text(f".read '{script}'\n")
     result = run(server.url, "-f", str(script))
     assert result.returncode == 1
     assert "reads itself" in result.stderr
@@ -231,7 +231,9 @@ def test_scripts_ignore_user_settings(server: ShellServer, home: Path) -> None:
 
 def test_pipes_output_to_program(server: ShellServer, tmp_path: Path) -> None:
     path = tmp_path / "sorted.txt"
-    script = f".headers off\n.once |sort > {path}\nSELECT 'b' UNION ALL SELECT 'a';\nSELECT 'c';\n"
+    script = (
+        f".headers off\n.once |sort > '{path}'\nSELECT 'b' UNION ALL SELECT 'a';\nSELECT 'c';\n"
+    )
     result = run(server.url, stdin_data=script)
     assert (result.stdout, result.stderr) == ("c\n", "")
     assert path.read_text() == "a\nb\n"
@@ -316,7 +318,7 @@ def test_carriage_return_does_not_end_comment(server: ShellServer, tmp_path: Pat
     script.write_bytes(b"SELECT 1 AS a; -- once:\rSELECT 2 AS b;\n")
     for result in (
         run(server.url, "-f", str(script)),
-        run(server.url, "-c", f".read {script}"),
+        run(server.url, "-c", f".read '{script}'"),
         run(server.url, stdin_data=script.read_bytes()),
     ):
         assert (result.returncode, result.stdout) == (0, "a\n1\n")

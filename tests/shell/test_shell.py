@@ -162,7 +162,7 @@ def test_error_in_unterminated_last_statement_names_file(
 ) -> None:
     script = tmp_path / "script.sql"
     script.write_text("SELECT 1;\nSELEKT 2\n")
-    assert f"{script}:2: error" in shell.type(f".read {script}")
+    assert f"{script}:2: error" in shell.type(f".read '{script}'")
 
 
 def test_explain_command_skips_leading_semicolons(shell: CapturingShell) -> None:

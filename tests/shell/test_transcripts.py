@@ -31,7 +31,8 @@ def replay(shell: CapturingShell, text: str, directory: Path) -> str:
 
     def run() -> None:
         if typed:
-            source = "\n".join(typed).replace("{directory}", str(directory))
+            source = "\n".join(typed)
+            source = re.sub(r"\{directory\}(\S*)", rf"'{directory}\1'", source)
             output = shell.type(source + "\n").replace(str(directory), "{directory}")
             for node in re.findall(r"127\.0\.0\.1:\d+", output):
                 output = output.replace(node, "a.node:4001".ljust(len(node)))
@@ -67,7 +68,7 @@ def test_output_matches_transcript(
 ) -> None:
     server.hide_ports = True
     approved = path.read_text(encoding="utf-8")
-    actual = replay(shell, approved, tmp_path)
+    actual = replay(shell, approved, tmp_path.resolve())
     if request.config.getoption("rewrite", default=False):
         path.write_text(actual, encoding="utf-8")
         return

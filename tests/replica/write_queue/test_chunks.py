@@ -83,7 +83,8 @@ def assert_replicates(harness: ReplicaHarness, follower: StateMachine) -> None:
 def temporary_files(directory: Path) -> list[str]:
     """Return the unnamed files that this process has open under a directory."""
     targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
-    return [path for path in targets if path.startswith(str(directory)) and "(deleted)" in path]
+    prefix = str(directory.resolve())
+    return [path for path in targets if path.startswith(prefix) and "(deleted)" in path]
 
 
 def test_single_value_is_split(leader: ReplicaHarness, follower: StateMachine) -> None:
