@@ -8,11 +8,13 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
 
 from tests.support.nodes import Nodes
+from tests.support.secure_cluster import Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
@@ -133,6 +135,22 @@ def test_async_connection_is_closed_in_child_and_replaced_by_pool(program: Progr
         assert len(run(cursor.fetchall())) == 3000
         assert run(kept.execute_fetchall("SELECT a FROM t")) == [(0,), (1,), (2,)]
     """)
+
+
+def test_child_logs_in_on_the_inherited_event_loop(program: Program, tmp_path: Path) -> None:
+    cluster = Secured(tmp_path, tls=False)
+    try:
+        cluster.start().with_users()
+        program(f"""
+            from raftsql_common import scram
+            scram.MIN_BLOCK = 1  # The tests' nodes use cheap hashes.
+            run = asyncio.new_event_loop().run_until_complete
+            pool = raftsql.AsyncConnectionPool({cluster.url(cluster.port, "ann")!r})
+            run(pool.wait())
+            in_child(lambda: run(asyncio.wait_for(pool.getconn(), 20)))
+        """)
+    finally:
+        cluster.stop()
 
 
 def test_child_that_shuts_down_the_event_loop_leaves_parent_connected(program: Program) -> None:
