@@ -42,6 +42,8 @@ LOCK_WARNING_TRIES: Final = 100
 
 def open_machine(path: Path) -> StateMachine:
     """Open or create the node's database. This process must not have the file open yet."""
+    if path.is_symlink():  # SQLite would keep the WAL next to the link's target.
+        raise StateMachineStopped(f"{path} is a symbolic link; link the data directory instead")
     _link_wal(path)
     machine = StateMachine.open(path)
     _check_wal_link(machine)

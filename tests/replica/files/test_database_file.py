@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.files import database_file
 from raftsql.replica.requests import Write
@@ -54,3 +55,12 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
 def test_node_measures_time_to_compile_statements(tmp_path: Path) -> None:
     with closing(database_file.open_machine(tmp_path / "data.db")) as machine:
         assert machine.statements.compiler.describe("SELECT 1", 0).compile_seconds > 0
+
+
+def test_linked_database_file_is_rejected_and_keeps_its_wal(tmp_path: Path) -> None:
+    path, wal = tmp_path / "data.db", tmp_path / "data.db-wal"
+    path.symlink_to("unmounted/data.db")
+    wal.write_bytes(b"pages")
+    with pytest.raises(StateMachineStopped, match="symbolic link"):
+        database_file.open_machine(path)
+    assert wal.read_bytes() == b"pages"
