@@ -142,9 +142,12 @@ def test_child_logs_in_on_the_inherited_event_loop(program: Program, tmp_path: P
     try:
         cluster.start().with_users()
         program(f"""
+            from concurrent.futures import ThreadPoolExecutor
             from raftsql_common import scram
             scram.MIN_BLOCK = 1  # The tests' nodes use cheap hashes.
-            run = asyncio.new_event_loop().run_until_complete
+            loop = asyncio.new_event_loop()
+            loop.set_default_executor(ThreadPoolExecutor(1))  # Only the parent has its thread.
+            run = loop.run_until_complete
             pool = raftsql.AsyncConnectionPool({cluster.url(cluster.port, "ann")!r})
             run(pool.wait())
             in_child(lambda: run(asyncio.wait_for(pool.getconn(), 20)))
