@@ -1,9 +1,9 @@
 """Keeps a forked child away from its parent's sockets, sessions, pool slots and local readers.
 
 A module that has such state registers a reset with `on_fork`. `os.fork()` runs the resets at once,
-but a server that forks in C, such as uWSGI, skips Python's hooks. The state is therefore reachable
-only through `Guarded` attributes, which compare the PID at every access, and run the resets first
-if it has changed.
+but a server that forks in C, such as uWSGI, skips Python's hooks. `detect` therefore compares the
+PID, and runs the resets if it has changed. An object keeps such state in `Guarded` attributes,
+which call `detect` at every read. Code that uses a module's registry or lock must call it first.
 
 Copies of a process from a memory snapshot have the same PID. The cluster tells their writes apart
 by their tags (see `frames.TAG_SHIFT`).
