@@ -72,7 +72,7 @@ def remove_copy(database: Path) -> None:
 
 
 def _copy_of(database: Path) -> Path:
-    return Path(f"{database}-vacuum").absolute()
+    return Path(f"{database}-vacuum").resolve()
 
 
 def _skipped(code: int, problem: object) -> Failed:
