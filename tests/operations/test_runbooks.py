@@ -6,6 +6,7 @@ Every test ends by checking the rows, the users and the voters of every database
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 import subprocess
 import sys
@@ -157,7 +158,10 @@ def test_deleted_rows(tenants: Tenants) -> None:
     entry = json.loads(writes.stdout)[-2]["entry"] - 1
     with Cluster(tenants.directory) as temporary:
         before = temporary.node(name="before")
-        actual = {"before --entry 48212": f"{before.directory} --entry {entry}"}
+        actual = {
+            "48212": str(entry),
+            "branch before": f"branch {shlex.quote(str(before.directory))}",
+        }
         operator = tenants.operator(None, actual | {"127.0.0.1:4011": before.address}, "billing")
         operator.run_all(steps("deleted-rows", "raftsql branch"))
         before.start().wait_until_ready()

@@ -185,7 +185,7 @@ def test_warns_at_exit_if_isolated_child_wrote_the_local_file(tmp_path: Path) ->
         write = "import sqlite3; sqlite3.connect('app.db').execute('CREATE TABLE t(a)')"
         subprocess.run([sys.executable, "-I", "-c", write], check=True)
     """
-    assert str(tmp_path / "app.db") in run_program(tmp_path, URL, code)
+    assert str(tmp_path.resolve() / "app.db") in run_program(tmp_path, URL, code)
 
 
 @pytest.mark.e2e
