@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from enum import EnumType
 
 import msgspec
 from msgspec import inspect
@@ -12,17 +13,29 @@ from raftsql_common import frames
 ROOTS = frames.ClientFrame, frames.ServerFrame, frames.CommandResult, frames.Statement, frames.Many
 """The last three are named here because the frames contain them as encoded bytes."""
 
+BOUNDS = "ge", "le", "min_length", "max_length"
+OPTIONS = "forbid_unknown_fields", "omit_defaults"
+
 
 def describe_frames() -> list[str]:
-    """Return the tags, and each field's name, type and default."""
+    """Return the tags and options, each field's name, type and default, and the enums' values."""
     structs = (each for root in inspect.multi_type_info(ROOTS) for each in _structs_in(root))
-    return sorted({line for struct in structs for line in _describe(struct)})
+    lines = {line for struct in structs for line in _describe(struct)}
+    return sorted(lines.union(_enum_members()))
+
+
+def _enum_members() -> Iterator[str]:
+    """Describe every enum of the module, because some are sent in plain integer fields."""
+    for kind in vars(frames).values():
+        if isinstance(kind, EnumType):
+            yield from (f"{kind.__name__}.{n} = {m.value}" for n, m in kind.__members__.items())
 
 
 def _describe(struct: inspect.StructType) -> Iterator[str]:
     name = struct.cls.__name__
     if struct.tag is not None:
         yield f"{name} has the {struct.tag_field} {struct.tag}"
+    yield from (f"{name} has {o}" for o in OPTIONS if getattr(struct.cls.__struct_config__, o))
     for position, field in enumerate(struct.fields):
         key = f"[{position}] " if struct.array_like else "."
         line = f"{name}{key}{field.encode_name}: {_name_of(field.type)}"
@@ -34,12 +47,11 @@ def _describe(struct: inspect.StructType) -> Iterator[str]:
 
 
 def _name_of(kind: inspect.Type) -> str:
-    if isinstance(kind, inspect.StructType):
+    if isinstance(kind, inspect.StructType | inspect.EnumType):
         return kind.cls.__name__
-    if isinstance(kind, inspect.EnumType):  # A receiver also rejects an unknown member.
-        return f"one of {sorted(member.value for member in kind.cls)}"
     name = type(kind).__name__.removesuffix("Type").lower()
-    parts = ", ".join(map(_name_of, _parts_of(kind)))
+    bounds = (f"{b}={limit}" for b in BOUNDS if (limit := getattr(kind, b, None)) is not None)
+    parts = ", ".join([*map(_name_of, _parts_of(kind)), *bounds])
     return f"{name}[{parts}]" if parts else name
 
 
