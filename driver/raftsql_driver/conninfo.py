@@ -3,7 +3,7 @@
     raftsql://[user[:password]@]host[:port][,host[:port]...]/[database][?option=value&...]
 
 Several hosts may also be given as `?host=h:p&host=h:p`. The TLS options have the same names as in
-libpq. The password never appears in a repr or an error message.
+libpq. The password never appears in a repr.
 """
 
 from __future__ import annotations
