@@ -189,6 +189,13 @@ def test_lists_and_closes_partly_fetched_result(nodes: AdminCluster) -> None:
 def test_blames_holder_of_write_lock_everywhere(nodes: AdminCluster) -> None:
     assert nodes.run("database", "create", "shop").code == 0
     url = f"raftsql://{nodes.addresses[0]}/shop"
+    admin = AdminClient(parse(url))
+
+    def blocked_seconds() -> float:
+        metrics = admin.call("Metrics", admin.address_of(locking["node_id"]))["text"]
+        (line,) = [x for x in metrics.splitlines() if x.startswith("raftsql_write_lock_blo")]
+        return float(line.split()[-1])
+
     with (
         client.connect(url, application_name="sleeper", idle_transaction_timeout=120) as holder,
         client.connect(url, autocommit=True) as victim,
@@ -205,16 +212,17 @@ def test_blames_holder_of_write_lock_everywhere(nodes: AdminCluster) -> None:
             assert verdict.startswith("degraded")
             assert f"transaction {locking['id']} " in problem
             assert "sleeper" in problem
+        # The log relies on samples of the lock. The first one that counts the write as blocked
+        # may be too close to `slow_statement_ms`, so wait for another.
+        first = wait_until(blocked_seconds, "a sample of the blocked write")
+        wait_until(lambda: blocked_seconds() > first, "another sample")
         holder.commit()
         delete.result()
 
-    admin = AdminClient(parse(url))
     found = {statement["sql"]: statement for statement in admin.call("Statements")["statements"]}
     assert found["DELETE FROM t"]["lock_wait_ms"] >= 1_000
     assert found["UPDATE t SET a = ?"]["lock_idle_ms"] >= 500
-    metrics = admin.call("Metrics", admin.address_of(locking["node_id"]))["text"]
-    (line,) = [line for line in metrics.splitlines() if line.startswith("raftsql_write_lock_blo")]
-    assert float(line.split()[-1]) > 0
+    assert blocked_seconds() > 0
 
     def has_logged(text: str) -> bool:
         lines = (line for number in nodes.processes for line in nodes.log(number).splitlines())
