@@ -146,11 +146,19 @@ def test_child_logs_in_on_the_inherited_event_loop(program: Program, tmp_path: P
             from raftsql_common import scram
             scram.MIN_BLOCK = 1  # The tests' nodes use cheap hashes.
             loop = asyncio.new_event_loop()
-            loop.set_default_executor(ThreadPoolExecutor(1))  # Only the parent has its thread.
+            executor = ThreadPoolExecutor(1)  # Only the parent has its thread.
+            loop.set_default_executor(executor)
             run = loop.run_until_complete
             pool = raftsql.AsyncConnectionPool({cluster.url(cluster.port, "ann")!r})
             run(pool.wait())
-            in_child(lambda: run(asyncio.wait_for(pool.getconn(), 20)))
+
+            # If a thread is waiting for the GIL during a fork in C, Python deadlocks in the child.
+            # Once a byte has arrived, the executor's thread is blocked in a system call instead.
+            reader, writer = os.pipe()
+            executor.submit(os.write, writer, bytes(2**24))
+            with open(reader, "rb", buffering=0) as pipe:
+                pipe.read(1)
+                in_child(lambda: run(asyncio.wait_for(pool.getconn(), 20)))
         """)
     finally:
         cluster.stop()
