@@ -6,14 +6,13 @@ import os
 import random
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.replica import loop
+from raftsql.util import clock
 from tests.faults import clocks
 from tests.faults.disks import UndoLog, lose
 from tests.faults.knobs import Knobs
@@ -171,21 +170,32 @@ def test_knobs_are_shared_through_file(tmp_path: Path) -> None:
     node.close()
 
 
-def test_monotonic_clock_drifts_without_going_backward(
+def test_monotonic_clock_drifts_alike_in_all_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    knobs, true_ms = Knobs(tmp_path / "knobs"), 100_000
-    monkeypatch.setattr(loop, "_clock_ns", lambda: true_ms * 1_000_000)
-    monkeypatch.setattr(time, "time", time.time)  # Lets monkeypatch undo `install`.
-    monkeypatch.setattr(time, "time_ns", time.time_ns)
-    clocks.install(knobs)
+    knobs, true_ns = Knobs(tmp_path / "knobs"), 100_000
+    monkeypatch.setattr(clock, "boot_ns", lambda: true_ns)
+    node = clocks.DriftingClock(clock.boot_ns, knobs)
+    idle_reader = clocks.DriftingClock(clock.boot_ns, knobs)
     knobs.monotonic_ppm = 100_000
-    assert loop.now_ms() == 100_000
-    true_ms = 110_000
-    assert loop.now_ms() == 111_000
+    assert node() == 100_000
+    true_ns = 110_000
+    assert node() == 111_000
     knobs.monotonic_ppm = 0
-    assert loop.now_ms() == 111_000
-    true_ms = 111_000
-    assert loop.now_ms() == 112_000
-    monkeypatch.undo()
+    assert node() == 111_000
+    true_ns = 111_000
+    new_reader = clocks.DriftingClock(clock.boot_ns, knobs)
+    assert node() == idle_reader() == new_reader() == 112_000
+    knobs.close()
+
+
+def test_monotonic_clock_never_goes_backward(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    knobs = Knobs(tmp_path / "knobs")
+    node = clocks.DriftingClock(lambda: 110_000, knobs)
+    assert node() == 110_000
+    monkeypatch.setattr(clock, "boot_ns", lambda: 100_000)  # The harness was slow to write.
+    knobs.monotonic_ppm = -500_000
+    assert node() == 110_000
     knobs.close()

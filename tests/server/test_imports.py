@@ -37,7 +37,8 @@ def test_node_loads_only_required_packages() -> None:
 
 
 def test_fork_server_loads_only_what_a_query_needs() -> None:
-    packages = loaded("raftsql.replica.reads.fork_server")
+    """In particular, a reader has no use for gRPC, cryptography, sqlglot or OpenTelemetry."""
+    packages = loaded("raftsql.reader.__main__")
     assert packages <= {
         "apsw",
         "msgspec",
@@ -45,4 +46,5 @@ def test_fork_server_loads_only_what_a_query_needs() -> None:
         "raftsql",
         "raftsql_common",
         "typing_extensions",
+        "tzdata",
     }
