@@ -16,7 +16,6 @@ from hypothesis import HealthCheck, settings
 
 from raftsql.storage import journal
 from raftsql_common import scram
-from raftsql_driver.network import protocol
 from tests.support import incidents
 from tests.support import nodes as real_nodes
 from tests.support.admin_cluster import AdminCluster
@@ -46,9 +45,6 @@ gc.disable()
 scram.COST = scram.MIN_COST
 scram.BLOCK = scram.MIN_BLOCK = 1
 scram.derive_keys = cache(scram.derive_keys)
-
-# Few tests run many queries. With this, they use both the main stream and a read stream.
-protocol.QUERIES_BEFORE_HANDOVER = 1
 
 # Preallocating a full segment on tmpfs takes longer than most tests. Real nodes use the default.
 journal.SEGMENT_BYTES = 1 << 20

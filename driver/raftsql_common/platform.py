@@ -243,11 +243,6 @@ def register_at_fork(**callbacks: Callable[[], None]) -> None:
         os.register_at_fork(**callbacks)
 
 
-def usable_cores() -> int:
-    affinity = getattr(os, "sched_getaffinity", None)
-    return (os.cpu_count() or 1) if affinity is None else len(affinity(0))
-
-
 def split_words(line: str) -> list[str]:
     """Split a line at whitespace, honoring quotes. Raises ValueError for an unterminated quote.
 
@@ -289,11 +284,10 @@ if sys.platform != "win32":
     def limit_memory(max_bytes: int) -> None:
         """Limit this process's memory, and make it the first victim if the system runs out.
 
-        Both measures are reliable only on Linux. A later call can raise the limit.
+        Both measures are reliable only on Linux.
         """
-        _, hard = resource.getrlimit(resource.RLIMIT_DATA)
         with suppress(ValueError):  # The inherited limit is lower, or macOS rejects the value.
-            resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, hard))
+            resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, max_bytes))
         with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
             file.write("1000")
 

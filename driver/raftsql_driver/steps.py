@@ -31,12 +31,6 @@ class Request(Struct, eq=False):
     field of each."""
     is_spread: bool = False
     """Whether the request is a read that is `Lost` as soon as its node is suspected."""
-    to_reader: bool = False
-    """Whether to prefer the node's read stream."""
-    read_stream: int = 0
-    """If the transport has chosen a read stream, the node's number for it."""
-    is_sent_ahead: bool = False
-    """Whether the outcome is a ticket for the response. The next request follows at once."""
 
 
 @dataclass(slots=True)

@@ -9,7 +9,6 @@ Only a holder of the secret can present a certificate that the other nodes accep
 from __future__ import annotations
 
 import hashlib
-import os
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
@@ -46,7 +45,9 @@ class DerivedCertificates:
         key = ec.generate_private_key(ec.SECP256R1())
         trusted = b"".join(authority.certificate() for authority in authorities)
         certificate = authorities[0].issue(key.public_key())
-        private_key = _encode_key(key)
+        private_key = key.private_bytes(
+            _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
         self._credentials = grpc.ssl_channel_credentials(trusted, private_key, certificate)
         self._server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -70,23 +71,13 @@ class DerivedCertificates:
         return self._credentials
 
 
-def throwaway_identity() -> tuple[bytes, bytes]:
-    """Return a new key and its certificate, which a client trusts only if a node names it."""
-    authority = _Authority(os.urandom(32))
-    return _encode_key(authority.key), authority.certificate()
-
-
-def _encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-
-
 class _Authority:
     """The certificate authority that is derived from one secret."""
 
     def __init__(self, seed: bytes) -> None:
         # A number of 248 bits is always smaller than the order of the curve.
-        self.key = ec.derive_private_key(int.from_bytes(seed[:31]) + 1, ec.SECP256R1())
-        public_key = self.key.public_key().public_bytes(
+        self._key = ec.derive_private_key(int.from_bytes(seed[:31]) + 1, ec.SECP256R1())
+        public_key = self._key.public_key().public_bytes(
             serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
         )
         # While a secret is being replaced, nodes trust two authorities, whose names must differ.
@@ -95,7 +86,7 @@ class _Authority:
     def certificate(self) -> bytes:
         """Return the authority's self-signed certificate."""
         is_authority = x509.BasicConstraints(ca=True, path_length=0)
-        return self._sign(self._name, self.key.public_key(), is_authority)
+        return self._sign(self._name, self._key.public_key(), is_authority)
 
     def issue(self, key: ec.EllipticCurvePublicKey) -> bytes:
         """Issue a node certificate for `key`, signed by this authority."""
@@ -113,7 +104,7 @@ class _Authority:
             not_valid_before=NOT_BEFORE,
             not_valid_after=NOT_AFTER,
         ).add_extension(extension, critical=True)
-        return builder.sign(self.key, hashes.SHA256()).public_bytes(_PEM)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
 
 
 def _name(common_name: str) -> x509.Name:

@@ -10,8 +10,8 @@ an error that clients retry.
 and parsing HTTP/2 on grpcio's threads. A user may `spend` one second per second on such work, and
 further work is delayed. Slow parsing runs in a thread, and each user has at most one job there.
 
-**Other resources.** The same `share_left` rule applies to readers, to write sessions and
-their stored results, and to the console's logins. Each is counted where it is kept, because readers
+**Other resources.** The same `share_left` rule applies to read workers, to write sessions and
+their stored results, and to the console's logins. Each is counted where it is kept, because workers
 are processes, sessions are replicated, and a login outlives its connections.
 
 A forwarded request is charged to its user on both the follower and the leader.
@@ -30,7 +30,6 @@ from typing import Final, TypeVar
 import grpc
 
 from raftsql.auth.authenticator import Caller, CallRejected
-from raftsql.limits.charges import QUOTA_EXCEEDED
 from raftsql.sql.access import share_left
 from raftsql.util.threads import JobThread
 
@@ -44,6 +43,9 @@ OVERDRAFT_BYTES: Final = 256 << 20
 
 Without an overdraft, the writes that wait for the write lock could keep its holder from finishing.
 """
+
+REQUEST_BYTES: Final = 8 << 10
+"""The fixed charge for a request, a transaction or a watch."""
 
 CONNECTION_BYTES: Final = 24 << 10
 """The fixed charge for a client's connection."""
@@ -67,6 +69,14 @@ LOOP_SHARE: Final = 0.5
 
 BURST_SECONDS: Final = 0.1
 """The time that a previously idle user may spend without a delay."""
+
+VALUE_BYTES: Final = 64
+"""The charge for each decoded parameter, row or name, in addition to its encoded size."""
+
+QUOTA_EXCEEDED: Final = (
+    "quota exceeded: this user has too many connections, requests or unread responses on this node;"
+    " try again later"
+)
 
 
 class QuotaExceeded(CallRejected):

@@ -26,20 +26,14 @@ def enable_keepalive(accepted: socket.socket) -> None:
     platform.enable_keepalive(accepted, IDLE_SECONDS, 1, SILENT_SECONDS - IDLE_SECONDS)
 
 
-def has_vanished(sock: socket.socket) -> bool:
-    silence = platform.tcp_silence(sock)
-    return silence is not None and silence.seconds >= SILENT_SECONDS and silence.is_unanswered
-
-
 def abort_when_silent(transport: asyncio.Transport) -> None:
     """Watch a TCP connection until it closes, and abort it if the other host vanishes."""
     if transport.is_closing():
         return
-    sock = transport.get_extra_info("socket")
-    silence = platform.tcp_silence(sock)
+    silence = platform.tcp_silence(transport.get_extra_info("socket"))
     if silence is None:
         return
-    if has_vanished(sock):
+    if silence.seconds >= SILENT_SECONDS and silence.is_unanswered:
         transport.abort()
     else:
         delay = max(SILENT_SECONDS - silence.seconds, RECHECK_SECONDS)

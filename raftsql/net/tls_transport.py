@@ -127,11 +127,6 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         self._send_close_notify()
         self._transport.close()
 
-    def detach(self) -> None:
-        """Close without ending the TLS session, because another process continues on the socket."""
-        self._has_sent_eof = True
-        self._transport.close()
-
     def _send_close_notify(self) -> None:
         with suppress(ssl.SSLError):  # `unwrap` would wait for the client's close_notify.
             self._tls.unwrap()

@@ -22,6 +22,7 @@ from typing import Final
 from raftsql.replica.checkpoints.rules import CopyProgress
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.util.jobs import OnError
 from raftsql_common.replica_status import Instant
 
@@ -46,8 +47,8 @@ class LocalReads:
         """Where the checkpoint was blocked at the last check."""
         self._excused_repeats = 0
         """How many of the blocked restarts at that place don't count against other processes."""
-        self._stalled_at_ms = 0
-        """The node's own read views of that time are old enough to be blocking the checkpoint."""
+        self._own_views: set[ReadView] = set()
+        """The node's own read views that are old enough to be blocking the checkpoint."""
 
     def start(self) -> None:
         """Keep the status file up to date, until the replica stops."""
@@ -67,7 +68,7 @@ class LocalReads:
         is_over_bound = replica_loop.machine.wal_bytes > replica_loop.checkpoints.bound_bytes
         is_paused = is_over_bound or (is_large and not self._is_held_by_client())
         is_usable = not (is_paused or replica.suspended or replica.node.removed)
-        timeout_ms = replica_loop.readers.limits.timeouts.defaults.statement_ms
+        timeout_ms = replica_loop.timeout_policy.defaults.statement_ms
         self._shared.publish(self._current_at() if is_usable else None, timeout_ms)
         replica.node.expect_readers()  # The node can't tell whether other processes are reading.
         replica.reads.refresh_commit_index()
@@ -85,30 +86,31 @@ class LocalReads:
 
     def _is_held_by_client(self) -> bool:
         """Return whether the checkpoint is stalled at one of the node's own read views."""
+        views = self._replica_loop.read_executor.pool.views
         blockage = self._replica_loop.checkpoints.blockage
-        return blockage is not None and blockage.repeats > 0 and self._has_old_view()
-
-    def _has_old_view(self) -> bool:
-        return self._replica_loop.readers.may_have_view_from(self._stalled_at_ms)
+        return (
+            blockage is not None and blockage.repeats > 0 and not self._own_views.isdisjoint(views)
+        )
 
     def _check_for_stuck_reader(self, is_large: bool) -> None:
         """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
 
         The checkpoint is stalled if it keeps stopping at the same page of a large WAL. Only a read
         view that was open when the checkpoint first stopped there can be the cause. The node
-        therefore records that time, and counts blocked restarts only after all of its own views
-        from then have closed. A busy node always has newer views, which don't matter.
+        therefore records its own views at that time, and counts blocked restarts only after all
+        of those views have closed. A busy node always has newer views, which don't matter.
         """
         replica_loop = self._replica_loop
         blockage = replica_loop.checkpoints.blockage
         if blockage is None or not is_large:
             self._blocked_at = None
             return
+        views = replica_loop.read_executor.pool.views
         is_stalled = blockage.progress == self._blocked_at
         self._blocked_at = blockage.progress
         if not is_stalled or blockage.progress.is_complete:
-            self._stalled_at_ms = replica_loop.now_ms()
-        if not is_stalled or self._has_old_view():
+            self._own_views = views
+        if not (is_stalled and self._own_views.isdisjoint(views)):
             self._excused_repeats = blockage.repeats
         is_stuck = blockage.repeats - self._excused_repeats >= MAX_BLOCKED_RESTARTS
         if is_stuck and not replica_loop.replica.suspended:

@@ -1,7 +1,7 @@
 """The node's memory limit, and the defaults of the read settings that fit into it.
 
-A container's runtime may kill the whole node if one reader exceeds the limit. A database's
-readers use at most (`max_read_workers` + 1) * `max_read_memory_bytes`, so the defaults keep that
+A container's runtime may kill the whole node if one read worker exceeds the limit. A database's
+workers use at most (`max_read_workers` + 1) * `max_read_memory_bytes`, so the defaults keep that
 product within three quarters of the limit. The rest is for the node's own process.
 """
 
@@ -14,7 +14,7 @@ from typing import Final
 
 MAX_WORKERS: Final = 16
 MIN_WORKERS: Final = 2
-"""With only one, a user's slow query would hold up all other users."""
+"""With only one worker, a slow query would hold up all others."""
 
 MAX_WORKER_BYTES: Final = 1 << 30
 USUAL_WORKER_BYTES: Final = 256 << 20

@@ -1,13 +1,13 @@
 """What a node's clients are doing now: their running statements, open transactions and results.
 
 Requests record nothing for this purpose. `ActivityMonitor` reads the streams' open requests when an
-operator asks, adds those that the readers report, and samples the write lock regularly.
+operator asks, and samples the write lock a few times per second.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from enum import StrEnum
 from time import perf_counter
 from typing import Final
@@ -18,17 +18,13 @@ from raftsql.replica.database import (
     ClientTransaction,
     Database,
     Read,
-    ReaderHandle,
     TransactionRequest,
     Write,
     WriteLockHolder,
     activity_id,
 )
-from raftsql.replica.reads import protocol
 from raftsql.session.client_stream import ClientStream
-from raftsql.session.cursors import OpenCursors
 from raftsql.session.metrics import BEGIN, MAX_SQL_CHARACTERS, RequestMetrics, shortened, sql_of
-from raftsql.session.reads import HandedSocket, ReaderLink
 from raftsql.sql.commands import ErrorCode
 
 log = logging.getLogger("raftsql.slow")
@@ -62,15 +58,7 @@ class State(StrEnum):
 class OpenResult(Struct):
     """A result that waits for its client's next fetch."""
 
-    cursors: OpenCursors
     cursor: int
-    sql: str
-
-
-class InReader(Struct):
-    """Work that a reader has reported."""
-
-    reader: ReaderHandle
     sql: str
 
 
@@ -81,14 +69,14 @@ class Activity(Struct):
     kind: Kind
     state: State
     seconds: float
-    stream: ClientStream | ReaderLink | HandedSocket
-    work: Read | Write | TransactionRequest | ClientTransaction | OpenResult | InReader
+    stream: ClientStream
+    work: Read | Write | TransactionRequest | ClientTransaction | OpenResult
 
     @property
     def sql(self) -> str:
         """The statement, or a transaction's latest one. The text includes literals."""
         work = self.work
-        if isinstance(work, OpenResult | InReader):
+        if isinstance(work, OpenResult):
             return work.sql
         return _latest_statement(work) if isinstance(work, ClientTransaction) else sql_of(work)
 
@@ -115,15 +103,8 @@ class ActivityMonitor:
         """The holder of the write lock at the previous sample."""
         self._sampled_at = perf_counter()
 
-    def activities(self, reports: Mapping[ReaderHandle, protocol.Report]) -> Iterator[Activity]:
+    def activities(self) -> Iterator[Activity]:
         """Yield the work of all clients. A forwarded request appears only on the leader."""
-        for reader, report in reports.items():
-            for each in report.activities:
-                owner, kind = reader.streams.get(each.stream), Kind(each.kind)
-                state = State.RUNNING if kind is Kind.STATEMENT else State.OPEN
-                if isinstance(owner, ReaderLink | HandedSocket):
-                    work = InReader(reader, each.sql)
-                    yield Activity(each.id, kind, state, each.seconds, owner, work)
         now, now_ms = perf_counter(), self._database.now_ms()
         holder = self._database.write_lock_holder()
         for stream in self._streams:
@@ -139,7 +120,7 @@ class ActivityMonitor:
             for key, cursor in stream.cursors.local():
                 number = activity_id(cursor, cursor.opened_at)
                 seconds = now - cursor.opened_at
-                result = OpenResult(stream.cursors, key, cursor.sql)
+                result = OpenResult(key, cursor.sql)
                 yield Activity(number, Kind.RESULT, State.OPEN, seconds, stream, result)
 
     def cancel(self, activity: Activity) -> None:
@@ -147,10 +128,8 @@ class ActivityMonitor:
         if isinstance(activity.work, ClientTransaction):
             reason = "the transaction was rolled back by an administrator"
             activity.work.revoke(ErrorCode.TRANSACTION_ABORTED, reason)
-        elif isinstance(activity.work, InReader):
-            activity.work.reader.send(protocol.CancelActivity(activity.id))
         elif isinstance(activity.work, OpenResult):
-            activity.work.cursors.release(activity.work.cursor)
+            activity.stream.cursors.release(activity.work.cursor)
         else:
             activity.work.cancelled = True
         self._database.flush()

@@ -1,9 +1,9 @@
 """Handles a client's sessions, and the statements that the client runs outside a transaction.
 
-Each admitted frame goes to a reader, or becomes a `Write` for the replica. A follower forwards
-writes to the leader. A follower serves a read locally, unless it is being repaired, or the read
-would have to wait while the node can't serve. PRAGMAs that set an option of the connection are
-neither reads nor writes. The client keeps those options and sends them with every request.
+Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to the
+leader. A follower serves a read locally, unless it is being repaired, or the read would have to
+wait while the node can't serve. PRAGMAs that set an option of the connection are neither reads nor
+writes. The client keeps those options and sends them with every request.
 """
 
 from __future__ import annotations
@@ -12,16 +12,21 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
+from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.statements.changed_rows import MAX_ROWID
 from raftsql.engine.writes.chunks import needs_chunks
 from raftsql.engine.writes.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
-from raftsql.replica.database import CommandReply, Database, Write
+from raftsql.replica.database import (
+    CommandReply,
+    Database,
+    Read,
+    Write,
+)
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.forwarding import Forwardable
 from raftsql.session.identity import StreamIdentity
-from raftsql.session.metrics import WRITE, Kind
+from raftsql.session.metrics import READ, WRITE, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
-from raftsql.session.reads import StreamReads
 from raftsql.session.vacuum import VacuumResponder
 from raftsql.sql.classify import FixedSetting, StatementKind
 from raftsql.sql.commands import (
@@ -66,7 +71,6 @@ class Autocommit:
         database: Database,
         identity: StreamIdentity,
         requests: OpenRequests,
-        reads: StreamReads,
         forward: Callable[[Forwardable], bool],
     ) -> None:
         """Create the autocommit handler for one stream.
@@ -77,7 +81,6 @@ class Autocommit:
         self._database = database
         self._identity = identity
         self._requests = requests
-        self._reads = reads
         self._forward = forward
         self.write_contexts: dict[object, _WriteContext] = {}
         """The contexts for the current message. The stream clears them when a message arrives."""
@@ -96,9 +99,11 @@ class Autocommit:
             self._write(run, admitted)
 
     def _read(self, run: frames.Run, admitted: AdmittedRequest) -> None:
-        must_forward = self._database.should_forward_read(run.options, run.token, run.max_wait_ms)
-        if not (must_forward and self._forward(run)):
-            self._reads.run(run, admitted.body, self._identity.user(run))
+        read = read_of(run, admitted, self._identity, self._requests)
+        if self._database.should_forward_read(read) and self._forward(run):
+            return
+        self._requests.track(run.id, read, READ)
+        self._database.read(read)
 
     def _write(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         requests = self._requests
@@ -211,6 +216,27 @@ class Autocommit:
         if self._database.group.leads and self._identity.owns(frame.session):
             reply = CommandReply()
             self._database.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))
+
+
+def read_of(
+    run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity, requests: OpenRequests
+) -> Read:
+    """Build the `Read` for a Run frame. Raises InvalidValue."""
+    statement = admitted.statements[0]
+    assert isinstance(statement, Statement), "only writes have several rows of parameters"
+    user = 0 if identity.is_anonymous else identity.user(run)
+    return Read(
+        sql=statement.sql,
+        parameters=statement.parameters,
+        reply=Responder(requests, run.id),
+        options=identity.options(run),
+        counters=ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
+        bookmark_index=run.token,
+        page_rows=run.page_rows,
+        deadline_ms=requests.deadline_ms(run.timeout_ms),
+        is_forwardable=True,
+        wait_deadline_ms=requests.deadline_ms(run.max_wait_ms),
+    )
 
 
 def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity) -> Done:

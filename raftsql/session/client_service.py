@@ -6,7 +6,6 @@ forwards requests to the leader. `api/frames` handles the sockets of drivers.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -14,11 +13,9 @@ import grpc
 
 import raftsql
 from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, Caller, CallRejected
-from raftsql.engine.queries.reader import ReadBusy
 from raftsql.limits.quota import Quotas
 from raftsql.net.dialer import Dialer
-from raftsql.replica.database import Database, ReaderHandle
-from raftsql.replica.reads import protocol
+from raftsql.replica.database import Database
 from raftsql.session.activity import ActivityMonitor
 from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream, StreamContext
@@ -28,9 +25,7 @@ from raftsql.session.forwarding import (
     Forwarder,
     unresponsive_peers,
 )
-from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import Client, RequestMetrics
-from raftsql.session.reads import HandedSocket
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import Mode
@@ -40,9 +35,6 @@ from raftsql_common import frames
 
 if TYPE_CHECKING:
     from raftsql.session.tracing import Tracing
-
-REPORT_SECONDS = 1.0
-"""Maximum time to wait for the readers' reports."""
 
 
 class ClientService:
@@ -64,8 +56,6 @@ class ClientService:
         self.activity: ActivityMonitor | None = None
         """The monitor of the clients' work, or None until `attach` is called."""
         self._forwarder: Forwarder | None = None
-        self._collecting: dict[int, dict[ReaderHandle, protocol.Report]] = {}
-        """The reports that have arrived for each call of `collect_reports`, by its check."""
 
     def attach(self, database: Database, dialer: Dialer | None = None) -> None:
         """Start serving clients. Call this once the node has joined a cluster."""
@@ -73,8 +63,6 @@ class ClientService:
         self._forwarder = Forwarder(database.group, dialer or Dialer(self.authenticator.secret))
         self.request_metrics.now_ms = database.now_ms
         self.activity = ActivityMonitor(database, self.streams, self.request_metrics)
-        database.readers.on_report = self._add_report
-        database.readers.on_trace = self._add_trace
 
     def start(self, jobs: Jobs) -> None:
         """Start the periodic work. Call this after `attach`."""
@@ -98,38 +86,6 @@ class ClientService:
             )
         if self.is_leaving:
             raise CallRejected("this node is shutting down; try another node", status)
-
-    def _add_report(self, reader: ReaderHandle, report: protocol.Report) -> None:
-        self.request_metrics.add_totals(report.statistics)
-        for check, reports in self._collecting.items():
-            if report.check == check:
-                reports[reader] = report
-
-    def _add_trace(self, traced: protocol.Traced) -> None:
-        if self.tracing is not None:
-            self.tracing.record(traced)
-
-    async def collect_reports(
-        self, *, lists_activities: bool = False
-    ) -> dict[ReaderHandle, protocol.Report]:
-        """Bring the statistics and the readers' usage up to date, and return the readers' reports.
-
-        Without this call, they lag by up to a quarter of a second.
-        """
-        self.request_metrics.record_completed()
-        if self._database is None:
-            return {}
-        readers = self._database.readers
-        asked, check = list(readers.readers), readers.check(lists_activities=lists_activities)
-        reports = self._collecting[check] = {}
-        try:
-            await until(
-                lambda: all(each in reports or each not in readers.readers for each in asked),
-                REPORT_SECONDS,
-            )
-        finally:
-            del self._collecting[check]
-        return reports
 
     def _check_liveness(self) -> None:
         self.disconnect_unresponsive_nodes()
@@ -171,16 +127,10 @@ class ClientService:
 
     def _close_idle_streams(self) -> bool:
         """Close the idle streams, and return whether no streams remain."""
-        if self._database is None:
-            return True
-        readers = self._database.readers
-        readers.drain()
-        # A transaction on a read stream needs its client's main stream for its first write.
-        awaited = {reader.user for reader in readers.readers if reader.may_have_transactions}
         for stream in self.streams:
-            if stream.is_idle and stream.quota.user not in awaited:
+            if stream.is_idle:
                 stream.over.set()
-        return not (self.streams or any(reader.sockets for reader in readers.readers))
+        return not self.streams
 
     def members(self) -> dict[int, str]:
         return {n: m.address for n, m in self.database.group.membership.members.items()}
@@ -241,19 +191,6 @@ class ClientService:
         stream.requests.client = client
         self.streams.add(stream)
         return stream
-
-    def hand_over(
-        self, caller: Caller | None, client: Client, sock: socket.socket, *, uses_tls: bool
-    ) -> frames.Handover:
-        """Pass an authenticated client's socket to a reader. Raises CallRejected."""
-        self.check_can_open()
-        identity = StreamIdentity(self.authenticator, self.database, caller)
-        identity.check()
-        handed = HandedSocket(client, identity, self.quotas.of(caller))
-        try:
-            return handed.hand_over(self.database.readers, sock, uses_tls=uses_tls)
-        except ReadBusy as error:
-            raise CallRejected(str(error), grpc.StatusCode.UNAVAILABLE) from None
 
     def open_in_process(
         self,

@@ -1,37 +1,28 @@
 """Cursors, which hold the results that a client has only partly read.
 
-A large result is sent page by page. Between two pages, a cursor holds the remaining rows, in a
-reader or on the leader. A cursor lasts as long as its connection. If its read view makes the WAL
+A large result is sent page by page. Between two pages, a cursor holds the remaining rows, either on
+this node or on the leader. A cursor lasts as long as its connection. If its read view makes the WAL
 grow, `replica/checkpoints/rules.py` decides when to store its rows.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from raftsql.engine.queries.reader import ServerCursor
-
-
-class CursorHost(Protocol):
-    """The connection to the process that holds a result: a reader, or the leader."""
-
-    @property
-    def lost_reason(self) -> str:
-        """Why the connection has closed, or an empty string."""
-
-    def release(self, cursor: int) -> None: ...
+from raftsql.session.forwarding import Upstream
 
 
 class RemoteCursor(NamedTuple):
-    """A reference to a cursor in another process, which holds the remaining rows of a result."""
+    """A reference to a cursor on the leader, which holds the remaining rows of a forwarded read."""
 
-    host: CursorHost
+    upstream: Upstream
     cursor: int
-    """The host's number for the cursor."""
+    """The leader's number for the cursor."""
 
     def close(self) -> None:
-        self.host.release(self.cursor)
+        self.upstream.release(self.cursor)
 
 
 Cursor = ServerCursor | RemoteCursor
@@ -51,7 +42,7 @@ class OpenCursors:
         return len(self._cursors)
 
     def local(self) -> Iterator[tuple[int, ServerCursor]]:
-        """Yield the cursors whose rows are in this process, with their numbers."""
+        """Yield the cursors whose rows are on this node, with their numbers."""
         for number, (cursor, _) in self._cursors.items():
             if isinstance(cursor, ServerCursor):
                 yield number, cursor

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftsql.limits.charges import REQUEST_BYTES, Charges
+from raftsql.limits.quota import REQUEST_BYTES, Quota
 from raftsql.session.metrics import Outcome
 from raftsql.sql.commands import size_of_columns
 from raftsql_common import frames
@@ -51,7 +51,7 @@ class ResponseQueue:
         """The size of the message that filled the transport's buffer."""
         self._is_flush_scheduled = False
         self._read = asyncio.Event()
-        self.quota: Charges | None = None
+        self.quota: Quota | None = None
         """The quota that pays for unread responses. The queue's stream sets it."""
         self._charged_bytes = 0
         self.is_lost = False

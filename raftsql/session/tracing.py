@@ -11,7 +11,6 @@ from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, Status, StatusCode
 
 from raftsql.replica.database import RequestStage
-from raftsql.replica.reads.protocol import Traced
 from raftsql.session.metrics import Kind, Outcome
 from raftsql_common.traces import format_header, parse_header
 
@@ -52,14 +51,6 @@ class Tracing:
         )  # fmt: skip
         return RequestSpan(self._tracer, span, kind, began_ns)
 
-    def record(self, traced: Traced) -> None:
-        """Create the spans of a request that a reader has served."""
-        span = self.start_span(traced.header, Kind(traced.kind), traced.arrived)
-        if span is not None:
-            for stage, index, reached in traced.stages:
-                span.reached(stage, index, at=reached)
-            span.end(None if traced.outcome is None else Outcome(traced.outcome), at=traced.ended)
-
 
 class RequestSpan:
     """The span of one request. The replica calls `reached` at each stage of the request."""
@@ -76,12 +67,11 @@ class RequestSpan:
         self._reached: list[tuple[RequestStage, int]] = []
         self._index = 0
 
-    def _time_ns(self, at: float) -> int:
-        """Convert a value of `perf_counter`, or 0 for the current time."""
-        return self._began_ns + (int(at * 1e9) or perf_counter_ns()) - self._since_ns
+    def _now_ns(self) -> int:
+        return self._began_ns + perf_counter_ns() - self._since_ns
 
-    def reached(self, stage: RequestStage, index: int = 0, *, at: float = 0.0) -> None:
-        self._reached.append((stage, self._time_ns(at)))
+    def reached(self, stage: RequestStage, index: int = 0) -> None:
+        self._reached.append((stage, self._now_ns()))
         self._index = index or self._index
 
     @property
@@ -97,9 +87,9 @@ class RequestSpan:
         """The trace ID in hexadecimal."""
         return f"{self._span.get_span_context().trace_id:032x}"
 
-    def end(self, outcome: Outcome | None, *, at: float = 0.0) -> None:
+    def end(self, outcome: Outcome | None) -> None:
         """End the span. An outcome of None means that the client disconnected."""
-        ended_ns = self._time_ns(at)
+        ended_ns = self._now_ns()
         if self._span.is_recording():
             if self._reached or outcome is Outcome.DONE:  # Otherwise it was rejected immediately.
                 self._record_parts(ended_ns)

@@ -61,7 +61,7 @@ TYPED_VECTOR_FUNCTIONS: Final = words(
     "vec_bit vec_distance_hamming vec_int8 vec_quantize_binary vec_quantize_int8 vec_to_json"
 )
 """Vector functions that need subtypes, which mark a value as a bit vector, an int8 vector or JSON.
-Only readers can run these functions. See `raftsql.engine.functions.vectors`."""
+Only read workers can run these functions. See `raftsql.engine.functions.vectors`."""
 
 DETERMINISTIC_FUNCTIONS: Final = (
     words(

@@ -7,7 +7,7 @@ limit. A long chain overflows the stack, which crashes the process.
 Depth is measured in tokens, because each level of a syntax tree needs at least one token. The
 estimate doesn't cover lists of rows, or the expressions that SQLite's planner builds. Writes run on
 a large stack for those (`replica/write_queue/writer_executor.py`), and a query can crash only its
-reader process.
+worker process.
 """
 
 from __future__ import annotations

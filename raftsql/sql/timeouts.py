@@ -27,23 +27,6 @@ MAX_TIMEOUT_MS: Final = 3_600_000
 """The default of the setting `max_timeout_ms`."""
 
 
-UNCONTENDED_IDLE_MS = 60_000
-"""Idle timeout for a transaction that blocks no other writer.
-
-Such a transaction still delays checkpoints or background commands. If it has only read, it may be
-idle until the WAL is large. If the connection's own idle timeout is longer, that timeout applies.
-"""
-
-MAX_SNAPSHOT_MS: Final = 3_600_000
-"""Maximum lifetime of a transaction without the write lock, whose snapshot makes the WAL grow."""
-
-TOO_OLD: Final = f"the transaction has been open for more than {MAX_SNAPSHOT_MS // 60_000} minutes"
-
-
-def uncontended_idle_ms(timeouts: Timeouts) -> int:
-    return max(timeouts.idle_ms, timeouts.uncontended_ms, UNCONTENDED_IDLE_MS)
-
-
 class TimeoutPolicy(NamedTuple):
     """The server's timeout settings."""
 

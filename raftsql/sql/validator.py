@@ -18,7 +18,6 @@ allowlist when the leader compiles the statement.
 from __future__ import annotations
 
 import re
-from collections.abc import Container
 from itertools import zip_longest
 from typing import Final
 
@@ -26,7 +25,6 @@ from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import (
     CLOCK_FUNCTIONS,
     CLOCK_WORDS,
-    FORBIDDEN_FUNCTIONS,
     ORDER_DEPENDENT_AGGREGATES,
     PAGE_NUMBERS,
     PINNED_FUNCTIONS,
@@ -43,7 +41,6 @@ from raftsql.sql.classify import (
     Mode,
     Pinned,
     StatementKind,
-    StatementRejected,
     classify,
     default_tokens,
     reject,
@@ -104,8 +101,13 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
     Raises:
         StatementRejected: The statement is not allowed.
     """
-    tokens, classification = _classify(text)
-    if classification.kind is StatementKind.READ and _is_notable(tokens, _NOTABLE_FUNCTIONS):
+    tokens = single_statement(text)
+    classification = classify(tokens)
+    if len(text) * MIN_QUERY_DEPTH > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
+        reject(tokens, 0, "this statement", TOO_DEEP)
+    if _DATABASE_LIST in text.upper() and _DATABASE_LIST in joined_tables(text):
+        reject(tokens, 0, "a NATURAL or USING join with pragma_database_list", _REVEALS_PATH)
+    if classification.kind is StatementKind.READ and _is_notable(tokens):
         return classification, _validate_query(without_explain(tokens))
     is_pragma = word(tokens, 0) == "PRAGMA"
     if classification.kind in (StatementKind.WRITE, StatementKind.DDL) and not is_pragma:
@@ -113,38 +115,15 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
     return classification, _DETERMINISTIC
 
 
-def is_allowed_query(text: str) -> bool:
-    """Return whether `validate` is sure to accept `text` as a query. This needs no parser."""
-    try:
-        tokens, classification = _classify(text)
-    except StatementRejected:
-        return False
-    return classification.kind is StatementKind.READ and not _is_notable(
-        tokens, FORBIDDEN_FUNCTIONS
-    )
-
-
-def _classify(text: str) -> tuple[list[Token], Classification]:
-    tokens = single_statement(text)
-    classification = classify(tokens)
-    if len(text) * MIN_QUERY_DEPTH > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
-        reject(tokens, 0, "this statement", TOO_DEEP)
-    if _DATABASE_LIST in text.upper() and _DATABASE_LIST in joined_tables(text):
-        reject(tokens, 0, "a NATURAL or USING join with pragma_database_list", _REVEALS_PATH)
-    return tokens, classification
-
-
-def _is_notable(tokens: list[Token], functions: Container[str]) -> bool:
-    """Return whether a query names one of `functions`, or a table that may be rejected.
+def _is_notable(tokens: list[Token]) -> bool:
+    """Return whether a query contains a name that makes full validation necessary.
 
     Most queries are not parsed, because queries are not replicated.
     """
     return word(tokens, 0) != "PRAGMA" and any(
-        table_rejection(ascii_upper(key), in_write=False)  # Even a string can name a table.
-        if kind is STRING
-        else key in functions or table_rejection(key, in_write=False)
+        key in _NOTABLE_FUNCTIONS or table_rejection(key, in_write=False)
         for kind, key, _, _ in tokens
-        if kind is WORD or kind is QUOTED or kind is STRING
+        if kind is WORD or kind is QUOTED
     )
 
 

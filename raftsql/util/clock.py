@@ -1,4 +1,4 @@
-"""The clocks, the time zone, and waiting for a condition."""
+"""The wall clock, the time zone, and waiting for a condition."""
 
 from __future__ import annotations
 
@@ -7,22 +7,9 @@ import os
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import partial
 from typing import Final
 
-from raftsql_common import platform
-
 POLL_SECONDS: Final = 0.005
-
-boot_ns = partial(time.clock_gettime_ns, platform.BOOT_CLOCK)
-"""The clock for Raft's timeouts and leases, which a node shares with its readers.
-
-A clock that stopped during system suspend would extend a lease.
-"""
-
-
-def boot_ms() -> int:
-    return boot_ns() // 1_000_000
 
 
 def wall_ms() -> int:

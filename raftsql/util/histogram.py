@@ -26,10 +26,6 @@ class Histogram:
         self.counts[min(microseconds.bit_length(), BUCKETS - 1)] += times
         self.total_us += microseconds * times
 
-    def merge(self, counts: list[int], total_us: int) -> None:
-        self.counts = [own + other for own, other in zip(self.counts, counts, strict=True)]
-        self.total_us += total_us
-
     @property
     def count(self) -> int:
         return sum(self.counts)

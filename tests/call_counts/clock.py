@@ -42,7 +42,7 @@ class Clock:
         replacements[id(time)] = SimpleNamespace(**vars(time) | functions)
         modules = [each for name, each in sys.modules.copy().items() if name.startswith("raftsql")]
         with ExitStack() as patches:
-            patches.enter_context(patch("raftsql.util.clock.boot_ns", lambda: self.now_ns))
+            patches.enter_context(patch("raftsql.replica.loop._clock_ns", lambda: self.now_ns))
             for module in modules:
                 for name, value in vars(module).copy().items():
                     if id(value) in replacements:

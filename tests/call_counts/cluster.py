@@ -2,7 +2,7 @@
 
 Each node runs the production code from the driver's frames to the journal and SQLite. Only its
 surroundings are replaced. Sockets become queues, and messages between nodes pass through protobuf
-but not through gRPC. Threads run a job only when it is their turn. Readers run in this
+but not through gRPC. Threads run a job only when it is their turn. Read workers run in this
 process, and their calls are not counted.
 """
 
@@ -27,13 +27,14 @@ from unittest.mock import patch
 from raftsql.api.frames.connection import FrameServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.cluster.peer_codec import decode_message, encode_message
+from raftsql.engine.queries.read_worker import Request
 from raftsql.net.listener import Connection
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.replica.database import Database
 from raftsql.replica.executor import Job
-from raftsql.replica.reads.supervisor import ReaderHandle, Supervisor
+from raftsql.replica.reads.worker_pool import WorkerPool
 from raftsql.session.client_service import ClientService
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
@@ -42,7 +43,7 @@ from raftsql_proto.peers_pb2 import RaftBatch
 from tests.call_counts.clock import Clock
 from tests.call_counts.counter import CallCounter
 from tests.support.raw_client import greeting
-from tests.support.readers import InProcessReader
+from tests.support.readers import InProcessWorker
 from tests.support.running_replica import Transport
 
 CLUSTER = 1
@@ -117,32 +118,20 @@ class JobQueue:
         return job
 
 
-class ReaderProcess(InProcessReader):
-    """A reader that responds in a later step, as a process would."""
+class ReadWorker(InProcessWorker):
+    """A read worker that responds in a later step, as a process would."""
 
-    def __init__(
-        self,
-        _fork_server: object,
-        supervisor: Supervisor,
-        handle: ReaderHandle,
-        *,
-        wake: Callable[[], None],
-        **_: object,
-    ) -> None:
-        node = _running_node()
+    def __init__(self, _server: object, pool: WorkerPool, wake: Callable[[], None], _reserve: int):
+        self._node, self._wake = _running_node(), wake
+        super().__init__(pool, self._node.database_file)
 
-        def to_node(deliver: Callable[[], None]) -> None:
-            node.inputs.append(partial(node.run, lambda: (deliver(), wake())))
+    def send(self, request: Request) -> None:
+        self._node.inputs.append(partial(self._handle, request))
 
-        super().__init__(
-            supervisor,
-            handle,
-            node.database_file,
-            supervisor._page,
-            now_ms=node.database.now_ms,
-            schedule=node.inputs.append,
-            to_node=to_node,
-        )
+    def _handle(self, request: Request) -> None:
+        if response := self.query_worker.handle(request):
+            self._node.loop.call_soon(self.pool.responded, self, response)
+            self._node.run(self._wake)
 
 
 class Node(Transport):
@@ -267,7 +256,9 @@ def running_cluster(directory: Path, clock: Clock) -> Iterator[Cluster]:
     with ExitStack() as patches:
         patches.enter_context(patch("random.SystemRandom", lambda: random.Random(next(seeds))))
         patches.enter_context(patch("raftsql.replica.executor.JobQueue", JobQueue))
-        patches.enter_context(patch("raftsql.replica.loop.ReaderProcess", ReaderProcess))
+        patches.enter_context(
+            patch("raftsql.replica.reads.read_executor.WorkerProcess", ReadWorker)
+        )
         cluster = Cluster(directory, clock)
         yield cluster
         cluster.close()

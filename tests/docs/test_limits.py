@@ -28,9 +28,9 @@ CONSTANTS = {
     "Interrupt grace period": "raftsql.replica.write_queue.watchdog.GRACE_MS",
     "Duration of a driver call": "raftsql_driver.conninfo.ConnInfo.timeout",
     "Idle time of a transaction that blocks no writer": (
-        "raftsql.sql.timeouts.UNCONTENDED_IDLE_MS"
+        "raftsql.replica.write_queue.scheduler.UNCONTENDED_IDLE_MS"
     ),
-    "Age of a transaction's snapshot": "raftsql.sql.timeouts.MAX_SNAPSHOT_MS",
+    "Age of a transaction's snapshot": "raftsql.replica.write_queue.scheduler.MAX_READ_VIEW_AGE_MS",
     "Size of a WAL that": "raftsql.replica.checkpoints.rules.LARGE_WAL_BYTES",
     "Size of a result in a temporary file": "raftsql.replica.checkpoints.rules.STORED_RATIO",
     "Hard bound of the WAL": "raftsql.replica.checkpoints.rules.MIN_BOUND_BYTES",
@@ -75,18 +75,17 @@ CONSTANTS = {
         "raftsql.engine.statements.changed_rows.MAX_ROWID "
         "raftsql.engine.statements.changed_rows.MAX_SEQUENCE_ROWID"
     ),
-    "Running queries per reader": "raftsql.replica.reads.supervisor.MAX_RUNNING",
-    "Readers that run queries": f"{SETTINGS}.max_read_workers",
-    "Memory per reader": f"{SETTINGS}.max_read_memory_bytes",
+    "Concurrent reads in workers": f"{SETTINGS}.max_read_workers",
+    "Memory per worker": f"{SETTINGS}.max_read_memory_bytes",
     "Partly fetched results and read-only transactions": (
-        "raftsql.replica.reads.shares.MAX_HELD_VIEWS"
+        "raftsql.replica.reads.worker_pool.MAX_HELD"
     ),
-    "Readers per node": "raftsql.replica.reads.memory_budget.MAX_READERS",
+    "Workers with open snapshots": "raftsql.replica.reads.memory_budget.MAX_WORKERS",
     "WAL growth caused by overlapping snapshots": (
         "raftsql.replica.checkpoints.rules.MAX_WASTED_BYTES"
     ),
-    "Partly fetched results per transaction": "raftsql.reader.views.MAX_CURSORS",
-    "Memory of partly fetched results": "raftsql.replica.reads.memory_budget.SMALL_READER_BYTES",
+    "Partly fetched results per transaction": "raftsql.replica.reads.worker_pool.MAX_CURSORS",
+    "Memory of partly fetched results": "raftsql.replica.reads.memory_budget.SMALL_WORKER_BYTES",
     "Size of the recorded changes of one transaction": "raftsql.engine.changes.MAX_ENTRY_BYTES",
     "Retention of recorded changes": (
         "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"

@@ -1,9 +1,8 @@
 """Bugs that are injected into real nodes to verify that the fault tests detect them.
 
 The entry point in `tests.faults.node` monkey-patches the bug into every node of a cluster, so the
-product needs no test switches. A bug in the readers is also patched into their fork server, and a
-driver bug into the process that runs the clients. Simulator bugs that are visible to clients are
-reused here.
+product needs no test switches. A driver bug is also patched into the process that runs the clients.
+Simulator bugs that are visible to clients are reused here.
 """
 
 from __future__ import annotations
@@ -41,7 +40,6 @@ class InjectedBug:
     faults: tuple[str, ...]
     levels: dict[str, str] = field(default_factory=dict)
     in_driver: bool = False
-    in_readers: bool = False
 
 
 def _replace(owner: Any, name: str, value: Any) -> None:
@@ -121,11 +119,11 @@ def _lease_never_expires() -> None:
 
 def _lease_ignores_pauses() -> None:
     """Make the lease ignore process pauses, by advancing its clock at most 100 ms between two
-    readings. The readers then find the node's status stale, and ask the node.
+    readings.
     """
-    from raftsql.util import clock
+    from raftsql.replica import loop
 
-    original = clock.boot_ns
+    original = loop._clock_ns
     last = reading = original()
 
     def clock_ns() -> int:
@@ -134,34 +132,7 @@ def _lease_ignores_pauses() -> None:
         last, reading = now, reading + min(now - last, 100_000_000)
         return reading
 
-    _replace(clock, "boot_ns", clock_ns)
-
-
-def _reader_ignores_lease_time() -> None:
-    """Make a reader trust a published lease forever. The age of the status is a second check."""
-    from raftsql.replica.reads.protocol import Status, StatusPage
-
-    read, allows = StatusPage.read, Status.allows
-
-    def allows_when_published(self: Status, options: Any, bookmark_index: int, now_ms: int) -> bool:
-        return allows(self, options, bookmark_index, self.published_ms)
-
-    _replace(StatusPage, "read", lambda self, now_ms: read(self, 0))
-    _replace(Status, "allows", allows_when_published)
-
-
-def _responds_before_publishing() -> None:
-    """Publish the indexes only periodically, and when a reader asks for them."""
-    from raftsql.replica.loop import ReplicaLoop
-
-    original = ReplicaLoop.start
-
-    def start(self: Any) -> None:
-        assert self.publish == self.readers.publish, "the injected bug is out of date"
-        self.publish = lambda: None
-        original(self)
-
-    _replace(ReplicaLoop, "start", start)
+    _replace(loop, "_clock_ns", clock_ns)
 
 
 def _quorum_reads_use_lease() -> None:
@@ -316,14 +287,6 @@ BUGS: Final = {
         _replica("only a transaction's last read is validated"),
         ("lists", "bank"),
         ("transfer",),
-        in_readers=True,
-    ),
-    "skips-read-set": InjectedBug(
-        Evidence.NOT_SERIALIZABLE,
-        "a transaction loses its read set when it leaves a read stream",
-        _replica("a transaction from a read stream skips its read set"),
-        ("lists", "bank"),
-        ("transfer",),
     ),
     "commit-skips-comparison": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
@@ -347,7 +310,6 @@ BUGS: Final = {
         _replica("a stale read reports the wrong age"),
         ("staleness",),
         ("isolate", "pause"),
-        in_readers=True,
     ),
     "lease-never-expires": InjectedBug(
         Evidence.NOT_LINEARIZABLE,
@@ -363,24 +325,6 @@ BUGS: Final = {
         _lease_ignores_pauses,
         ("registers",),
         ("paused leader",),
-        DEFAULT_READS,
-    ),
-    "reader-ignores-lease-time": InjectedBug(
-        Evidence.NOT_LINEARIZABLE,
-        "a reader doesn't check whether the published lease has expired",
-        _reader_ignores_lease_time,
-        ("registers",),
-        ("paused leader",),
-        DEFAULT_READS,
-        in_readers=True,
-    ),
-    "responds-before-publishing": InjectedBug(
-        Evidence.NOT_LINEARIZABLE,
-        "a write is acknowledged before the readers know its index",
-        _responds_before_publishing,
-        # The leader responds before it applies a write only while other work holds the write lock.
-        ("registers", "lists"),
-        ("transfer",),
         DEFAULT_READS,
     ),
     "quorum-reads-use-lease": InjectedBug(

@@ -9,39 +9,17 @@ from __future__ import annotations
 
 import mmap
 import struct
-import zlib
 from enum import IntEnum
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-from raftsql.util import clock
-
-LAYOUT: Final = struct.Struct("<BBHqB")
+LAYOUT: Final = struct.Struct("<BBHqqB")
 """The binary layout of the settings.
 
 The fields are: whether syncs fail, whether the disk is full, the added sync latency in
-milliseconds, the wall-clock offset in milliseconds, and the state of a hang. The `Drift` and its
-checksum follow them.
+milliseconds, the wall-clock offset in milliseconds, the monotonic clock drift in ppm, and the
+state of a hang.
 """
-
-DRIFT_LAYOUT: Final = struct.Struct("<qqq")
-
-
-class Drift(NamedTuple):
-    """A node's monotonic clock as a function of the true one, on which all its processes agree."""
-
-    ppm: int = 0
-    since_ns: int = 0
-    """The true time at which the rate last changed."""
-    reading_ns: int = 0
-    """The clock's reading at that time."""
-
-    def reading_at(self, true_ns: int) -> int:
-        return self.reading_ns + (true_ns - self.since_ns) * (1_000_000 + self.ppm) // 1_000_000
-
-    def pack(self) -> bytes:
-        fields = DRIFT_LAYOUT.pack(*self)
-        return fields + zlib.crc32(fields).to_bytes(4)
 
 
 class Hang(IntEnum):
@@ -59,20 +37,20 @@ class Knobs:
 
     def __init__(self, path: Path) -> None:
         if not path.exists():
-            path.write_bytes(bytes(LAYOUT.size) + Drift().pack())
+            path.write_bytes(bytes(LAYOUT.size))
         with path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), 0)
+            self._map = mmap.mmap(file.fileno(), LAYOUT.size)
 
     def close(self) -> None:
         self._map.close()
 
     def _field(self, index: int) -> int:
-        return int(LAYOUT.unpack_from(self._map)[index])
+        return int(LAYOUT.unpack(self._map[:])[index])
 
     def _set(self, index: int, value: int) -> None:
-        fields = list(LAYOUT.unpack_from(self._map))
+        fields = list(LAYOUT.unpack(self._map[:]))
         fields[index] = value
-        self._map[: LAYOUT.size] = LAYOUT.pack(*fields)
+        self._map[:] = LAYOUT.pack(*fields)
 
     @property
     def sync_fails(self) -> bool:
@@ -107,25 +85,17 @@ class Knobs:
         self._set(3, milliseconds)
 
     @property
-    def drift(self) -> Drift:
-        while True:  # Repeat a read that has seen half of an update.
-            content = self._map[LAYOUT.size :]
-            if zlib.crc32(content[:-4]) == int.from_bytes(content[-4:]):
-                return Drift._make(DRIFT_LAYOUT.unpack_from(content))
-
-    @property
     def monotonic_ppm(self) -> int:
-        return self.drift.ppm
+        return self._field(4)
 
     @monotonic_ppm.setter
     def monotonic_ppm(self, ppm: int) -> None:
-        true_ns = clock.boot_ns()
-        self._map[LAYOUT.size :] = Drift(ppm, true_ns, self.drift.reading_at(true_ns)).pack()
+        self._set(4, ppm)
 
     @property
     def hang(self) -> Hang:
-        return Hang(self._field(4))
+        return Hang(self._field(5))
 
     @hang.setter
     def hang(self, hang: Hang) -> None:
-        self._set(4, hang)
+        self._set(5, hang)

@@ -26,7 +26,7 @@ from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
 from tests.support.incidents import WRONG_CLOCK
 from tests.support.nodes import call_admin
-from tests.support.usage import fork_servers, readers
+from tests.support.usage import family
 from tests.support.waiting import wait_until
 
 ADMIN_S: Final = 8.0
@@ -43,8 +43,6 @@ LOCAL_NODE: Final = 2
 """The node whose database file clients read directly, in the local-reads workload."""
 LOG_TAIL_ENTRIES: Final = 20
 """The value of `--log-tail-entries` that the fault "snapshot local" needs."""
-SKIPPED: Final = "skipped"
-"""The note of a fault that could not be injected, and is left out of the report."""
 
 
 @dataclass(slots=True)
@@ -115,10 +113,6 @@ def fault(
     return register
 
 
-def _nothing(context: FaultContext) -> None:
-    """Do nothing, for a fault that needs no healing."""
-
-
 # Processes.
 
 
@@ -161,16 +155,6 @@ def power_failure(context: FaultContext) -> None:
     context.nodes.kill_all(context.victims)
     lost = [context.nodes.lose_unsynced(number, context.rng) for number in context.victims]
     context.note = f"writes lost: {', '.join(map(str, lost))}"
-
-
-@fault("readers", "one node's readers are killed with SIGKILL", _nothing)
-def kill_readers(context: FaultContext) -> None:
-    number = context.choose_victim()
-    pids = readers(context.nodes.processes[number].pid) if context.nodes.is_up(number) else []
-    context.note = f"{len(pids)} on {context.note}" if pids else SKIPPED
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
 
 
 def _restart_after_election(context: FaultContext) -> None:
@@ -388,6 +372,10 @@ def stalled_leader_clock(context: FaultContext) -> None:
 # Members.
 
 
+def _nothing(context: FaultContext) -> None:
+    """Do nothing, for a fault that needs no healing."""
+
+
 def _admin(context: FaultContext, method: str, request: Any, database: str = MAIN) -> bool:
     leader = context.nodes.leader(database)
     if not leader:
@@ -473,6 +461,8 @@ def replace_node(context: FaultContext) -> None:
 # Databases other than `main`. Nodes heal these faults themselves, so any overlap is allowed.
 
 CHILD_FAULTS: Final = ("kill child", "lose directory")
+SKIPPED: Final = "skipped"
+"""The note of a fault that could not be injected, and is left out of the report."""
 
 
 def _child(nodes: FaultyNodes, number: int, database: str) -> dict[str, Any]:
@@ -481,11 +471,11 @@ def _child(nodes: FaultyNodes, number: int, database: str) -> dict[str, Any]:
     return next((item for item in status.get("databases", ()) if item["name"] == database), {})
 
 
-def _kill_fork_server(pid: int) -> None:
-    """Kill the process group of a database's fork server, which includes all of its readers."""
-    for server in fork_servers(pid):
+def _kill_read_workers(pid: int) -> None:
+    """Kill the process group of a database's fork server, which includes all of its workers."""
+    for descendant in set(family([pid])) - {pid}:
         with suppress(ProcessLookupError):
-            os.killpg(server, signal.SIGKILL)
+            os.killpg(descendant, signal.SIGKILL)
 
 
 @fault("databases", "one database's process is killed on one node", _nothing, on_request=True)
@@ -518,7 +508,7 @@ def lose_directory(context: FaultContext) -> None:
     nodes.node(number).expect_database_exit(database)
     with suppress(ProcessLookupError):
         os.kill(child["pid"], signal.SIGSTOP)  # A killed process would be restarted too early.
-        _kill_fork_server(child["pid"])  # One that is starting would log the missing directory.
+        _kill_read_workers(child["pid"])  # One that is starting would log the missing directory.
         (nodes.data(number) / DIRECTORY / child["id"]).rename(
             nodes.directory / f"lost{child['pid']}"
         )

@@ -4,7 +4,7 @@
 functions, optionally injects a bug, and calls raftsql's `main`. The product has no test hooks.
 
 The node starts the processes of its other databases in the same way, with nothing after the `--`.
-Its fork servers run `tests.faults.reader`. All processes of a node share its fault settings.
+All processes of a node share its fault settings.
 """
 
 from __future__ import annotations
@@ -29,12 +29,6 @@ EVENTS_PREFIX: Final = "events-"
 PATHS_FILE: Final = "write-paths"
 """The file with one byte for each command that a node has executed: `INLINE` or `SLOW`."""
 INLINE, SLOW = b"i", b"s"
-READ_PATHS_FILE: Final = "read-paths"
-"""The file with one byte for each query in a reader: `READ_STREAM` or `MAIN_STREAM`."""
-READ_STREAM, MAIN_STREAM = b"r", b"m"
-DIRECTORY_VARIABLE: Final = "RAFTSQL_FAULTS_DIRECTORY"
-READER_BUG_VARIABLE: Final = "RAFTSQL_FAULTS_READER_BUG"
-"""With `DIRECTORY_VARIABLE`, this passes the node's arguments on to its fork server."""
 LOCK_FILE: Final = "lock"
 """The file on which every process of a node holds a shared lock."""
 
@@ -44,12 +38,11 @@ def main(arguments: list[str]) -> int:
     split = arguments.index("--")
     own, serve = arguments[:split], arguments[split + 1 :]
     directory = Path(own[0])
-    knobs = join(directory)
+    fcntl.flock(os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CREAT, 0o600), fcntl.LOCK_SH)
+    knobs = Knobs(directory / "knobs")
+    clocks.install(knobs)
     from raftsql.databases import child, control, supervisor
-    from raftsql.replica.reads import fork_server
 
-    os.environ[DIRECTORY_VARIABLE] = str(directory)
-    fork_server.MODULE = "tests.faults.reader"  # type: ignore[misc]
     supervisor.COMMAND = (sys.executable, "-m", "tests.faults.node", *own, "--")  # type: ignore[assignment]
     database, undo = MAIN, "undo"
     if not serve:
@@ -63,27 +56,12 @@ def main(arguments: list[str]) -> int:
     if LINKS_VARIABLE in os.environ:
         dial_through(json.loads(os.environ[LINKS_VARIABLE]))
     if own[1:2] == ["--inject"]:
-        from tests.faults.injected_bugs import BUGS, inject
+        from tests.faults.injected_bugs import inject
 
         inject(own[2])
-        if BUGS[own[2]].in_readers:
-            os.environ[READER_BUG_VARIABLE] = own[2]
     from raftsql.cli.main import main as raftsql_main
 
     return raftsql_main(serve) if serve else child.main()
-
-
-def join(directory: Path) -> Knobs:
-    """Make this process one of a node's: hold the node's lock, and follow its clock faults."""
-    fcntl.flock(os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CREAT, 0o600), fcntl.LOCK_SH)
-    knobs = Knobs(directory / "knobs")
-    clocks.install(knobs)
-    return knobs
-
-
-def open_record(path: Path) -> int:
-    """Open a file to which several processes append."""
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
 def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:
@@ -131,7 +109,7 @@ def record_write_paths(path: Path) -> None:
     """Patch the leader to record which path has run each write and each transaction."""
     from raftsql.engine.writes.uncommitted import UncommittedWork
 
-    file = open_record(path)
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     append = UncommittedWork.append
 
     def recording_append(self: Any, write: Any, body: Any, *rest: Any, **options: Any) -> Any:

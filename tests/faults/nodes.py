@@ -19,7 +19,7 @@ from tests.faults import disks
 from tests.faults.knobs import Hang, Knobs
 from tests.faults.lifecycle import Event, EventKind, EventLog
 from tests.faults.network import Link, Network
-from tests.faults.node import EVENTS_PREFIX, LOCK_FILE, PATHS_FILE, READ_PATHS_FILE
+from tests.faults.node import EVENTS_PREFIX, LOCK_FILE, PATHS_FILE
 from tests.support.nodes import Nodes, call_admin, status_of
 from tests.support.waiting import wait_until
 
@@ -73,14 +73,7 @@ class FaultyNodes(Nodes):
 
     def write_paths(self) -> bytes:
         """Return `INLINE` or `SLOW` for each command that any node has executed so far."""
-        return self._read_all(PATHS_FILE)
-
-    def read_paths(self) -> bytes:
-        """Return `READ_STREAM` or `MAIN_STREAM` for each query that any reader has accepted."""
-        return self._read_all(READ_PATHS_FILE)
-
-    def _read_all(self, name: str) -> bytes:
-        files = (self.harness_directory(number) / name for number in self.processes)
+        files = (self.harness_directory(number) / PATHS_FILE for number in self.processes)
         return b"".join(file.read_bytes() for file in files if file.exists())
 
     def harness_directory(self, number: int) -> Path:
@@ -125,7 +118,7 @@ class FaultyNodes(Nodes):
         return self.processes[number].poll() is None
 
     def _signal(self, number: int, signal_number: int) -> None:
-        """Send a signal to all processes of a node, except its fork servers and readers."""
+        """Send a signal to all processes of a node."""
         if self.is_up(number):
             with suppress(ProcessLookupError):
                 os.killpg(self.processes[number].pid, signal_number)
@@ -141,7 +134,7 @@ class FaultyNodes(Nodes):
         return False
 
     def pause(self, number: int) -> None:
-        """Pause a node with SIGSTOP. Its readers keep running, and must stop trusting its lease."""
+        """Pause a node with SIGSTOP."""
         self.paused.add(number)
         self.event_log.record(number, EventKind.PAUSED)
         self._signal(number, signal.SIGSTOP)

@@ -41,7 +41,6 @@ def text(outcome: Outcome) -> str:
     lines += ["", "workloads"]
     for workload in outcome.workloads:
         lines.append(f"  {workload.label:<15} {workload.level:<13} {workload.summary()}")
-    lines += ["", f"{outcome.on_read_streams} of {outcome.queries} queries used a read stream"]
     lines += ["", "violations" if outcome.violations else "no violations"]
     lines += [f"  {violation}" for violation in outcome.violations[:MAX_VIOLATIONS]]
     if len(outcome.violations) > MAX_VIOLATIONS:

@@ -25,7 +25,7 @@ from tests.faults.injected_bugs import injected_in_clients
 from tests.faults.lifecycle import Event
 from tests.faults.nemesis import FAULTS, LOCAL_NODE, MAX_NODE_ID, SKIPPED, Fault, FaultContext
 from tests.faults.network import Network
-from tests.faults.node import INLINE, READ_STREAM
+from tests.faults.node import INLINE
 from tests.faults.nodes import FaultyNodes
 from tests.faults.schedule import COOL_DOWN_S, ScheduledFault, add_child_faults, plan, plan_in_turn
 from tests.faults.workloads import WORKLOADS
@@ -88,10 +88,6 @@ class Outcome:
     """The number of writes and transactions that the leaders have executed."""
     inline: int = 0
     """The number of those that took only the inline path."""
-    queries: int = 0
-    """The number of queries that the readers have accepted."""
-    on_read_streams: int = 0
-    """The number of those that did not pass through a node."""
     resumed: int = 0
     """The number of transactions that the driver has resumed after a leader change."""
     not_resumed: int = 0
@@ -160,9 +156,6 @@ class Run:
             paths = nodes.write_paths()
             self.outcome.executed = len(paths)
             self.outcome.inline = paths.count(INLINE)
-            read_paths = nodes.read_paths()
-            self.outcome.queries = len(read_paths)
-            self.outcome.on_read_streams = read_paths.count(READ_STREAM)
             self.outcome.violations += self._coverage_gaps(nodes, self.outcome.workloads)
             nodes.kill_all(list(nodes.processes))
             for monitor in nodes.monitors:

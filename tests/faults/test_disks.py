@@ -6,13 +6,14 @@ import os
 import random
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.util import clock
+from raftsql.replica import loop
 from tests.faults import clocks
 from tests.faults.disks import UndoLog, lose
 from tests.faults.knobs import Knobs
@@ -170,32 +171,21 @@ def test_knobs_are_shared_through_file(tmp_path: Path) -> None:
     node.close()
 
 
-def test_monotonic_clock_drifts_alike_in_all_processes(
+def test_monotonic_clock_drifts_without_going_backward(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    knobs, true_ns = Knobs(tmp_path / "knobs"), 100_000
-    monkeypatch.setattr(clock, "boot_ns", lambda: true_ns)
-    node = clocks.DriftingClock(clock.boot_ns, knobs)
-    idle_reader = clocks.DriftingClock(clock.boot_ns, knobs)
+    knobs, true_ms = Knobs(tmp_path / "knobs"), 100_000
+    monkeypatch.setattr(loop, "_clock_ns", lambda: true_ms * 1_000_000)
+    monkeypatch.setattr(time, "time", time.time)  # Lets monkeypatch undo `install`.
+    monkeypatch.setattr(time, "time_ns", time.time_ns)
+    clocks.install(knobs)
     knobs.monotonic_ppm = 100_000
-    assert node() == 100_000
-    true_ns = 110_000
-    assert node() == 111_000
+    assert loop.now_ms() == 100_000
+    true_ms = 110_000
+    assert loop.now_ms() == 111_000
     knobs.monotonic_ppm = 0
-    assert node() == 111_000
-    true_ns = 111_000
-    new_reader = clocks.DriftingClock(clock.boot_ns, knobs)
-    assert node() == idle_reader() == new_reader() == 112_000
-    knobs.close()
-
-
-def test_monotonic_clock_never_goes_backward(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    knobs = Knobs(tmp_path / "knobs")
-    node = clocks.DriftingClock(lambda: 110_000, knobs)
-    assert node() == 110_000
-    monkeypatch.setattr(clock, "boot_ns", lambda: 100_000)  # The harness was slow to write.
-    knobs.monotonic_ppm = -500_000
-    assert node() == 110_000
+    assert loop.now_ms() == 111_000
+    true_ms = 111_000
+    assert loop.now_ms() == 112_000
+    monkeypatch.undo()
     knobs.close()

@@ -27,8 +27,8 @@ from tests.faults.workloads import WORKLOADS
 from tests.raft.helpers import leading
 
 SECONDS = 12.0
-SEED = 26399
-"""A seed whose schedule mixes process, reader, power, membership and network faults."""
+SEED = 35
+"""A seed whose schedule mixes process, power, membership and network faults."""
 
 
 @pytest.mark.e2e
@@ -41,7 +41,6 @@ def test_guarantees_hold_under_mixed_faults(tmp_path: Path) -> None:
     # Check that faults were injected and that every workload made progress.
     assert len(outcome.injected) >= 2
     assert all(item.operations for item in outcome.workloads), text(outcome)
-    assert 0 < outcome.on_read_streams < outcome.queries, text(outcome)
     path = write(outcome, tmp_path)
     assert "no violations" in path.read_text()
     assert path.with_suffix(".html").read_text().count("<rect") > 50
@@ -74,9 +73,7 @@ def test_detects_injected_bug_with_short_witness() -> None:
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(
-    "bug", ["lease-never-expires", "lease-ignores-pauses", "reader-ignores-lease-time"]
-)
+@pytest.mark.parametrize("bug", ["lease-never-expires", "lease-ignores-pauses"])
 @pytest.mark.nightly
 def test_finds_injected_lease_bug_with_default_reads(bug: str) -> None:
     result = detection.find_bug(bug, max_seeds=4)

@@ -29,13 +29,12 @@ def test_releases_write_lock_of_partitioned_client() -> None:
             )
             direct = raftsql.connect(f"raftsql://{nodes.addresses[leader - 1]}/", autocommit=True)
             direct.execute("CREATE TABLE t(a)")
+            via_follower._cluster.state.routes.leader = ""  # Force the driver to use the follower.
             # No timeout may release the lock, so the leader has to notice the partition.
             via_follower.execute("PRAGMA idle_transaction_timeout = 3600000")
             via_follower.execute("PRAGMA transaction_timeout = 3600000")
-            via_follower._cluster.state.routes.leader = ""  # Force the driver to use the follower.
             via_follower.execute("BEGIN IMMEDIATE")
             via_follower.execute("INSERT INTO t VALUES (1)")
-            assert via_follower.node == nodes.addresses[follower - 1]
             assert direct.execute("SELECT count(*) FROM t").fetchone() == (0,)
             nodes.cut(halves([follower, *others], 1))
             direct.execute("INSERT INTO t VALUES (2)", timeout=60)

@@ -10,7 +10,7 @@ from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.writes.reservations import RowidReservations
 from tests.fuzz.concurrent import run_round
 
-SEED = 0
+SEED = 4
 
 
 def skip_comparison(patch: pytest.MonkeyPatch) -> None:

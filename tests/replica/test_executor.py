@@ -12,8 +12,8 @@ import pytest
 
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.interface.proposals import FutureReply
-from raftsql.replica.requests import TransactionRequest
-from raftsql.replica.write_queue.transactions import Mode
+from raftsql.replica.requests import Read
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Done,
@@ -136,7 +136,9 @@ async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path:
 
         async def execute(*texts: str) -> tuple[Any, int]:
             reply = FutureReply()
-            transaction.execute(TransactionRequest([Statement(text) for text in texts], reply))
+            transaction.execute(
+                TransactionRequest([Statement(text) for text in texts], reply), None
+            )
             (_, packed), turns = await turns_of(reply.future)
             return decode_result(packed), turns
 
@@ -170,12 +172,12 @@ async def test_batch_in_transaction_runs_once_without_blocking(
         before = connection.total_changes()
         for number in range(1, 3):
             batch = TransactionRequest([ExecuteMany(many, body)], FutureReply())
-            transaction.execute(batch)
+            transaction.execute(batch, None)
             result, turns = await execute(batch)
             assert (result.changes, result.last_insert_rowid) == (ROWS, number * ROWS)
             assert turns > TURNS
         update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], FutureReply())
-        transaction.execute(update)
+        transaction.execute(update, None)
         result, turns = await execute(update)
         assert result.changes == 2 * ROWS
         assert turns > TURNS
@@ -194,7 +196,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
         reply = RecordingReply()
         request = TransactionRequest([ExecuteMany(many, encode(many))], reply)
-        transaction.execute(request)
+        transaction.execute(request, None)
         solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter
         await turns_until(lambda: interrupter.check is not None)
@@ -216,7 +218,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
         sql = f"{endless} SELECT max(i) FROM n"
         reply = RecordingReply()
         request = TransactionRequest([Statement(sql)], reply)
-        transaction.execute(request)
+        transaction.execute(request, Read(sql, None, reply))
         solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter
         await turns_until(lambda: interrupter.check is not None)
@@ -239,7 +241,9 @@ async def test_failed_request_rolls_back_only_its_own_statements(
             (["SELECT a FROM t"], False),
         ):
             reply = FutureReply()
-            transaction.execute(TransactionRequest([Statement(text) for text in texts], reply))
+            transaction.execute(
+                TransactionRequest([Statement(text) for text in texts], reply), None
+            )
             result = decode_result((await reply.future)[1])
             assert isinstance(result, Done) is not fails
         assert result.rows == [[-1]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 from unittest.mock import Mock
 
 import pytest
@@ -18,11 +17,6 @@ from tests.raft.helpers import leading
 from tests.raft.network import Pattern
 
 
-class Transaction(NamedTuple):
-    began_ms: int
-    is_continued: bool = False
-
-
 class Subject:
     """Node 1 leads a cluster without databases, in which node 3 has the given priority."""
 
@@ -30,7 +24,6 @@ class Subject:
         self.cluster = leading(1, 2, 3)
         self.cluster.do(1, lambda raft: raft.change(UpdateMember(3, "n3:1", priority=priority)))
         self.scheduler = Mock(transactions={}, is_committing=False)
-        self.scheduler.readers_have_transactions.return_value = False
         self.lock = WriteLock()
         self.handovers: list[Handover] = []
         self.preferred = PreferredLeader(self.cluster[1], self.scheduler, self.lock, self.handovers)
@@ -52,10 +45,10 @@ class Subject:
         scheduler = self.scheduler
         now = self.cluster.now
         scheduler.transactions = {
-            each: None for each in scheduler.transactions if now - each.began_ms < ms
+            began: None for began in scheduler.transactions if now - began < ms
         }
         if scheduler.close.call_count == scheduler.reopen.call_count:
-            scheduler.transactions[Transaction(now)] = None
+            scheduler.transactions[now] = None
 
 
 @pytest.mark.parametrize(("priority", "leader"), [(1, 3), (0, 1), (-1, 1)])
@@ -110,7 +103,7 @@ def test_transfers_under_constant_writes() -> None:
 
 def test_long_transaction_postpones_transfer_without_delaying_writers() -> None:
     subject = Subject()
-    subject.scheduler.transactions[Transaction(0)] = None
+    subject.scheduler.transactions["long"] = None
     assert subject.leader_after(5 * GRACE_MS) == 1
     subject.scheduler.close.assert_not_called()
     subject.scheduler.transactions.clear()

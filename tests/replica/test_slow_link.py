@@ -25,7 +25,6 @@ class Subject:
     def __init__(self, slow_node: int, round_trip_ms: int) -> None:
         self.cluster = leading(1, 2, 3)
         self.scheduler = Mock(transactions={}, is_committing=False)
-        self.scheduler.readers_have_transactions.return_value = False
         self.handovers: list[Handover] = []
         self.failures: list[str] = []
         self._slow_node = slow_node

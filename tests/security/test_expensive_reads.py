@@ -1,4 +1,4 @@
-"""Tests that no read can stop a node, exhaust its memory or lock other users out of the readers."""
+"""Tests that no read can stop a node, exhaust its memory or lock other users out of the workers."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def is_busy(pids: list[int]) -> bool:
     return "R" in map(state_of, pids)
 
 
-def readers_of(cluster: Secured) -> list[int]:
-    """Return the node's fork server, followed by its readers."""
+def workers_of(cluster: Secured) -> list[int]:
+    """Return the node's fork server, followed by its workers."""
     process = cluster.nodes[0].process
     assert process is not None
     return family([process.pid])[1:]
@@ -65,12 +65,12 @@ def read(cluster: Secured, user: str, sql: str, timeout: float = 20) -> object:
         return connection.execute(sql).fetchall()
 
 
-def test_slow_queries_time_out_and_their_readers_are_stopped(cluster: Secured) -> None:
+def test_slow_queries_time_out_and_their_workers_are_stopped(cluster: Secured) -> None:
     with ThreadPoolExecutor(len(SLOW_QUERIES)) as threads:
         reads = [threads.submit(read, cluster, "root", sql, 1) for sql in SLOW_QUERIES]
     assert [type(future.exception()) for future in reads] == [raftsql.TimedOut] * len(reads)
     assert read(cluster, "eva", NUMBERS.format("LIMIT 20000")) == [(20_000,)]
-    wait_until(lambda: not is_busy(readers_of(cluster)), "the end of all queries", 30)
+    wait_until(lambda: not is_busy(workers_of(cluster)), "the end of all queries", 30)
 
 
 def test_query_that_exceeds_memory_limit_fails(cluster: Secured) -> None:
@@ -98,17 +98,17 @@ def test_read_only_user_cannot_read_on_writer(cluster: Secured, sql: str) -> Non
             assert connection.execute("PRAGMA query_only").fetchall() == [(is_query_only,)]
 
 
-def test_stuck_reader_exits_with_killed_node(cluster: Secured) -> None:
-    """A reader that is stuck in a query exits when its node is killed.
+def test_stuck_worker_exits_with_killed_node(cluster: Secured) -> None:
+    """A worker that is stuck in a query exits when its node is killed.
 
     This test kills the node, so it must be the last one in the module.
     """
     command = [*PROGRAM, cluster.url(cluster.port, "eva"), "-c", SLOW_STEP]
     client = launch(command, cluster.directory / "client.log")
     try:
-        wait_until(lambda: is_busy(readers_of(cluster)[1:]), "a query")
-        readers = readers_of(cluster)
+        wait_until(lambda: is_busy(workers_of(cluster)[1:]), "a query")
+        workers = workers_of(cluster)
         cluster.nodes[0].kill()
-        wait_until(lambda: set(map(state_of, readers)) == {"Z"}, "the exit of all readers", 30)
+        wait_until(lambda: set(map(state_of, workers)) == {"Z"}, "the exit of all workers", 30)
     finally:
         kill_all([client])

@@ -1,7 +1,6 @@
 """Runs several clients on the virtual cluster, with faults at random requests.
 
-Each client is a greenlet, which lets the others run whenever the blocking driver would wait. Half
-of the clients use read streams, and the queries of the others pass through the node.
+Each client is a greenlet, which lets the others run whenever the blocking driver would wait.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from itertools import count, cycle
+from itertools import count
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -19,15 +18,10 @@ from unittest.mock import patch
 
 from greenlet import getcurrent, greenlet
 
-from raftsql_common.frames import Commit, Run
+from raftsql_common.frames import Commit
 from tests.call_counts.clock import EPOCH_NS
 from tests.call_counts.cluster import Node
-from tests.driver.transactions.virtual_cluster import (
-    STEP_MS,
-    Moment,
-    World,
-    virtual_cluster,
-)
+from tests.driver.transactions.virtual_cluster import STEP_MS, Moment, World, virtual_cluster
 from tests.serial_oracle.checker import Anomaly, find_anomalies
 from tests.serial_oracle.history import Transaction
 from tests.serial_oracle.workload import SCHEMA, RandomTransaction, add_functions, choose
@@ -61,7 +55,6 @@ class Simulation(World):
     def __init__(self, seed: int) -> None:
         super().__init__()
         self.rng = Random(seed)
-        self.uses_read_streams = cycle([True, False]).__next__
         self.next_event = count(1).__next__
         self.history: list[Transaction] = []
         self.counts: Counter[str] = Counter()
@@ -130,8 +123,6 @@ class Simulation(World):
 
     def next_fault(self, frame: Any) -> tuple[Moment | None, Any]:
         self.counts["requests"] += 1
-        if type(frame) is Run and frame.continues is not None:
-            self.counts["continued from a read stream"] += 1
         probability = 0.15 if type(frame) is Commit else 0.025
         if getcurrent() is self._scheduler or self.rng.random() >= probability:
             return None, None
@@ -147,8 +138,6 @@ class Simulation(World):
             self.transfer: 1,
             self.unlock: 1,
             self.reset_connection: 2,
-            self.reset_read_streams: 1,
-            self.crash_readers: 1,
             self.partition_and_crash: 1,
             self.partition_reset_and_crash: 1,
             self.replicate_partly_and_crash: 1,

@@ -23,15 +23,12 @@ def test_history_has_no_anomaly(seed: int) -> None:
     assert not anomalies
     assert counts["committed"] > TRANSACTIONS / 4
     assert counts["replays"]
-    assert counts["continued from a read stream"]
 
 
 @pytest.mark.parametrize(
     ("inject", "rule"),
     [
         (injected_bugs.no_comparison, "result"),
-        (injected_bugs.read_set_is_skipped, "result"),
-        (injected_bugs.read_set_is_lost_in_move, "result"),
         (injected_bugs.doubt_is_ignored, "outcome"),
         (injected_bugs.any_claim_is_honored, "lock"),
     ],

@@ -37,8 +37,7 @@ def test_node_loads_only_required_packages() -> None:
 
 
 def test_fork_server_loads_only_what_a_query_needs() -> None:
-    """In particular, a reader has no use for gRPC, cryptography, sqlglot or OpenTelemetry."""
-    packages = loaded("raftsql.reader.__main__")
+    packages = loaded("raftsql.replica.reads.fork_server")
     assert packages <= {
         "apsw",
         "msgspec",
@@ -46,5 +45,4 @@ def test_fork_server_loads_only_what_a_query_needs() -> None:
         "raftsql",
         "raftsql_common",
         "typing_extensions",
-        "tzdata",
     }

@@ -9,19 +9,32 @@ from typing import Any
 from unittest.mock import Mock
 
 from raftsql.auth.authenticator import Caller
+from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.limits.quota import Quotas
 from raftsql.replica.database import Database
 from raftsql.replica.files.disk_space import DiskSpace
-from raftsql.replica.reads.protocol import Report
 from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream, StreamContext
-from raftsql.session.metrics import RequestMetrics, named_client
+from raftsql.session.metrics import RequestMetrics
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, WriteSessionOpened, decode_result
+from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql_common import frames
 from raftsql_common.frames import Run, Statement, Work, encode
 from tests.support.grpc_calls import without_users
 from tests.support.replica_harness import ReplicaHarness
+
+
+class FakeReadExecutor:
+    """A read executor that fetches pages synchronously."""
+
+    def __init__(self, stage: ReplicaHarness) -> None:
+        self.stage = stage
+
+    def next_page(self, rest: ServerCursor, read: Any) -> None:
+        page = self.stage.io.readers.next_page(rest)
+        assert isinstance(page, Page)
+        read.reply.page(page, 0, 0)
 
 
 class FakeReplicaLoop:
@@ -32,7 +45,8 @@ class FakeReplicaLoop:
         self.replica = stage.replica
         self.node = stage.node
         self.machine = stage.io.machine
-        self.readers = stage.io.supervisor
+        self.timeout_policy = TimeoutPolicy()
+        self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
         self.disk_space = DiskSpace(path, self.node, self.replica.condition)
         self.disk_space.refresh(free_page_bytes=0)
@@ -68,10 +82,6 @@ class FakeClientService:
         self.authenticator = without_users()
         self.leader = ""
         self.forwarded: list[Any] = []
-        stage.io.supervisor.on_report = self._add_report
-
-    def _add_report(self, _: object, report: Report) -> None:
-        self.request_metrics.add_totals(report.statistics)
 
     def leader_address(self) -> str:
         return self.leader
@@ -103,19 +113,7 @@ class StreamHarness:
             None,
         )
         self.stream = ClientStream(context, caller)
-        self.stream.requests.client = named_client("tests", "ipv4:127.0.0.1:1")
         self._id = 0
-
-    def collect_reports(self) -> None:
-        """Bring the statistics and the readers' usage up to date."""
-        self.service.request_metrics.record_completed()
-        self.stage.io.supervisor.check()
-        self.stage.pump()
-
-    def held_views(self) -> int:
-        """Return the number of read views that the readers keep open between requests."""
-        self.collect_reports()
-        return self.stage.io.supervisor.held_views
 
     def send(self, *batch: Any) -> list[Any]:
         """Send frames in one message, run the replica until it is idle, and return the

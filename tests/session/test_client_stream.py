@@ -20,7 +20,7 @@ from raftsql.replica.database import Database
 from raftsql.replica.requests import RequestError
 from raftsql.replica.write_queue.claims import RESERVATION_MS, is_superseded
 from raftsql.session import client_stream, responses
-from raftsql.session.forwarding import ForwardingNode, Upstream
+from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import Access, Role, User
 from raftsql.sql.commands import Consistency, Done, ErrorCode, Failed, WriteSessionOpened
@@ -327,7 +327,7 @@ def test_sends_large_result_in_pages(harness: StreamHarness) -> None:
         page = harness.request(Fetch(harness.next_id(), page.cursor))
         rows += frames.decode_rows(page.rows)
     assert rows == [[i] for i in range(1, 25_001)]
-    assert harness.held_views() == 0
+    assert harness.stage.io.readers.holds == 0
 
 
 def test_cursor_lasts_for_hours_until_it_is_released(harness: StreamHarness) -> None:
@@ -336,7 +336,7 @@ def test_cursor_lasts_for_hours_until_it_is_released(harness: StreamHarness) -> 
     page = harness.request(Fetch(harness.next_id(), page.cursor))
     assert frames.decode_rows(page.rows)[0] == [10_001]
     harness.send(Release(page.cursor))
-    assert harness.held_views() == 0
+    assert harness.stage.io.readers.holds == 0
     late = harness.request(Fetch(harness.next_id(), page.cursor))
     assert late.error_code == ErrorCode.CURSOR_CLOSED
 
@@ -345,23 +345,23 @@ def test_cursor_lasts_for_hours_until_it_is_released(harness: StreamHarness) -> 
 def test_canceling_a_fetch_releases_its_result(harness: StreamHarness, has_responded: bool) -> None:
     page = harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
     harness.send(Cancel(page.id))  # A late interrupt of the query has no effect.
-    assert harness.held_views() == 1
+    assert harness.stage.io.readers.holds == 1
     fetch = Fetch(harness.next_id(), page.cursor)
     if has_responded:
         assert harness.request(fetch).cursor
         harness.send(Cancel(fetch.id))
     else:
         harness.send(fetch, Cancel(fetch.id))
-    assert (len(harness.stream.cursors), harness.held_views()) == (0, 0)
+    assert (len(harness.stream.cursors), harness.stage.io.readers.holds) == (0, 0)
 
 
 def test_disconnect_closes_cursors_and_transactions(harness: StreamHarness) -> None:
     harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
     harness.execute("SELECT 1", transaction=1, begin=Begin.DEFERRED)
     harness.execute("INSERT INTO t (y) VALUES (1)", transaction=2, begin=Begin.IMMEDIATE)
-    assert harness.held_views() == 2
+    assert harness.stage.io.readers.holds == 2
     harness.stream.close()
-    assert harness.held_views() == 0
+    assert harness.stage.io.readers.holds == 0
     assert not harness.stage.replica.scheduler.transactions
     assert harness.stage.rows("SELECT y FROM t") == []
 
@@ -371,7 +371,7 @@ def test_closes_cursor_of_read_that_finishes_after_disconnect(harness: StreamHar
     harness.send(harness.run(f"{NUMBERS} SELECT i FROM n"))
     harness.stream.close()
     harness.stage.io.finish_queries()
-    assert harness.held_views() == 0
+    assert harness.stage.io.readers.holds == 0
 
 
 def test_disconnect_cancels_read_waiting_for_bookmark(harness: StreamHarness) -> None:
@@ -437,9 +437,9 @@ def test_follower_forwards_waiting_reads_during_a_long_replay(follower: StreamHa
     assert (follower.received(), forwarded) == ([], [])
 
     stage.advance(stage.node.config.max_lag_ms + 1)
-    assert sorted((item.id, item.error_code) for item in follower.received()) == [
-        (waiting.id, ErrorCode.OVERLOADED),
+    assert [(item.id, item.error_code) for item in follower.received()] == [
         (session.id, ErrorCode.OVERLOADED),
+        (waiting.id, ErrorCode.OVERLOADED),
     ]
     retries = [
         follower.run("SELECT 1"),
@@ -539,11 +539,11 @@ def test_closes_request_that_cannot_be_forwarded(follower: StreamHarness) -> Non
     assert not follower.stream.requests
 
 
-class FakeUpstream(Upstream):
+class FakeUpstream:
     """A fake connection to a leader, which records what is sent."""
 
     def __init__(self) -> None:
-        self.lost_reason = ""
+        self.is_alive = True
         self.sent: list[Any] = []
         self.released: list[int] = []
 
@@ -565,7 +565,7 @@ def test_fetches_remote_cursor_only_from_its_leader(follower: StreamHarness) -> 
     first, second = follower.received()
     follower.send(Fetch(3, first.cursor))
     assert [frame.cursor for frame in upstream.sent] == [9]
-    upstream.lost_reason = "the connection to the leader was lost"
+    upstream.is_alive = False
     assert follower.request(Fetch(4, second.cursor)).error_code == ErrorCode.CURSOR_CLOSED
 
 

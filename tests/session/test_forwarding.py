@@ -230,16 +230,14 @@ async def test_reports_leader_change_for_transaction_of_earlier_connection(start
     client.reject.assert_called_once_with(1, ErrorCode.NOT_LEADER, ANY)
 
 
-async def test_keep_alive_names_only_its_own_clients_transaction(start: Start) -> None:
+async def test_fetch_names_only_its_own_clients_transaction(start: Start) -> None:
     leader, upstream = await start()
     one, two = cast(Any, FakeClient()), cast(Any, FakeClient())
     upstream.forward(run(1, transaction=5), one)
-    upstream.forward(frames.KeepAlive(1), two)
-    upstream.forward(frames.KeepAlive(5), two)
-    upstream.forward(frames.KeepAlive(5), one)
-    upstream.forward(frames.Fetch(2, 9), one)
-    _, begun, own, fetch = await leader.wait_for_frames(4)
-    assert (own, type(fetch)) == (frames.KeepAlive(begun.transaction), frames.Fetch)
+    upstream.forward(frames.Fetch(2, 9, transaction=5), one)
+    upstream.forward(frames.Fetch(2, 8, transaction=1), two)
+    _, begun, own, other = await leader.wait_for_frames(4)
+    assert (own.transaction, other.transaction) == (begun.transaction, 0)
 
 
 async def committing(leader: Any, upstream: Any, client: Any) -> tuple[Any, Any]:
@@ -328,7 +326,7 @@ async def test_requests_in_flight_have_unknown_outcome_after_disconnect(
     else:
         leader.transport.abort()
     assert await client.wait_for_responses(1) == [(1, ErrorCode.OUTCOME_UNKNOWN)]
-    assert upstream.lost_reason
+    assert not upstream.is_alive
 
 
 async def test_unreachable_leader_fails_requests_as_not_applied() -> None:
@@ -392,9 +390,9 @@ async def test_connection_times_out_only_when_nothing_arrives(
     for _ in range(40):
         leader.send(frames.Leader(""))
         await asyncio.sleep(0.01)
-    assert not upstream.lost_reason
+    assert upstream.is_alive
     assert await client.wait_for_responses(1) == [(1, ErrorCode.OUTCOME_UNKNOWN)]
-    assert upstream.lost_reason
+    assert not upstream.is_alive
 
 
 async def test_limits_unsent_bytes(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -456,7 +454,7 @@ async def test_splits_queued_requests_at_message_size_limit(
         upstream.forward(frames.Run(number, frames.Work.EXECUTE, body), client)  # type: ignore[arg-type]
     received = await leader.wait_for_frames(5)
     assert [len(frame.body) for frame in received[1:]] == [len(body)] * 4
-    assert not upstream.lost_reason
+    assert upstream.is_alive
 
 
 async def test_fails_requests_if_closed_before_connecting() -> None:

@@ -47,7 +47,6 @@ def test_requests_are_counted_by_kind_and_outcome(harness: StreamHarness) -> Non
     harness.execute("INSERT INTO once VALUES (1)")
     harness.execute("SELECT * FROM once")
     harness.execute("SELECT nothing FROM once")
-    harness.collect_reports()
     assert counts(harness.service.request_metrics) == {
         ("WRITE", "DONE"): 2,
         ("WRITE", "FAILED"): 1,

@@ -9,7 +9,6 @@ from time import perf_counter
 
 import pytest
 
-from raftsql.replica.reads import supervisor
 from raftsql.session import statistics
 from raftsql.session.statistics import StatementRow, StatementTable
 from raftsql_common import frames
@@ -27,8 +26,9 @@ def harness(tmp_path: Path) -> Iterator[StreamHarness]:
 
 
 def row_of(harness: StreamHarness, sql: str) -> StatementRow:
-    harness.collect_reports()
-    return harness.service.request_metrics.statements.rows[sql]
+    metrics = harness.service.request_metrics
+    metrics.record_completed()
+    return metrics.statements.rows[sql]
 
 
 def test_counts_calls_rows_and_errors(harness: StreamHarness) -> None:
@@ -138,7 +138,6 @@ def test_burst_of_new_statements_is_counted_without_normalizing_all(
 ) -> None:
     harness.service.request_metrics.record_completed()
     monkeypatch.setattr(statistics, "MAX_WORK", 10)
-    monkeypatch.setattr(supervisor, "READERS_PER_CORE", 1)  # Each reader has its own budget.
     harness.send(*(harness.run(f"SELECT a AS a{number} FROM s") for number in range(5)))
     assert row_of(harness, statistics.OTHERS).calls == 4
     harness.execute("SELECT a AS a4 FROM s")

@@ -13,8 +13,7 @@ import apsw
 import pytest
 
 from raftsql.limits import quota
-from raftsql.limits.charges import REQUEST_BYTES
-from raftsql.limits.quota import CONNECTION_BYTES
+from raftsql.limits.quota import CONNECTION_BYTES, REQUEST_BYTES
 from raftsql.session import responses
 from raftsql.session.admission import LONG_BYTES
 from raftsql.session.forwarding import ForwardingNode
@@ -25,7 +24,6 @@ from raftsql_common.frames import (
     Begin,
     Commit,
     Fetch,
-    KeepAlive,
     Rollback,
     Run,
     Statement,
@@ -172,8 +170,7 @@ def test_fetch_resets_idle_timeout_of_its_own_transaction_only(
     client.stage.write(INSERT)
     for _ in range(2):
         client.stage.advance(DEFAULT_TIMEOUTS.idle_ms * 2 // 5)
-        keep_alive = [KeepAlive(1)] if is_own_cursor else []
-        (page,) = client.send(*keep_alive, Fetch(client.next_id(), page.cursor))
+        page = client.request(Fetch(client.next_id(), page.cursor, transaction=int(is_own_cursor)))
     client.stage.advance(DEFAULT_TIMEOUTS.idle_ms * 4 // 5)
     assert isinstance(client.execute("COMMIT", transaction=1), Done) is is_own_cursor
 

@@ -34,6 +34,7 @@ from raftsql.replica.checkpoints.compactor import Compactor
 from raftsql.replica.checkpoints.rules import Copied, Result
 from raftsql.replica.files.background_jobs import ScanPurpose
 from raftsql.replica.files.file_store import NoSpace
+from raftsql.replica.requests import Read
 from raftsql_common.frames import decode_rows
 from tests.engine.power_loss import PowerDisk, PowerVFS
 from tests.support.checkpoints import TICK_MS, CheckpointedNode, Machine
@@ -146,24 +147,24 @@ class Simulation(CheckpointedNode):
                 self.commit()
             yield
 
-    def await_read(self, outcome: Outcome) -> Activity:
-        self.events["reads that waited in a read pause"] += outcome.value is None
+    def start_read(self, read: Read) -> Activity:
+        self.readers.pool.submit(read)
+        self.events["reads that waited in a read pause"] += read.reply.value is None
         for _ in range(LONGEST_WAIT_TICKS):
-            if outcome.value is not None:
+            if read.reply.value is not None:
                 return
             yield
         raise AssertionError("a read pause has not ended")
 
     def transaction(self, most_ticks: int) -> Activity:
-        stream, sql = self.open_stream(in_transaction=True), "SELECT n FROM t"
-        first = self.query(stream, sql)
-        yield from self.await_read(first)
+        read = Read("SELECT n FROM t", None, Outcome(), keep_view=lambda view: view)
+        yield from self.start_read(read)
         yield from self.wait(most_ticks)
         try:
-            assert self.query(stream, sql).get().rows == first.get().rows
+            assert self.readers.read(read.sql, view=read.view).rows == read.reply.get().rows
         except Rejected:
             self.events["lost transactions"] += 1
-        self.close_stream(stream)
+        read.view.finish()
 
     def short_transaction(self) -> Activity:
         return self.transaction(12)
@@ -173,15 +174,14 @@ class Simulation(CheckpointedNode):
 
     def result(self) -> Activity:
         sql = "SELECT value, (SELECT n FROM t WHERE value) FROM json_each('[1, 2, 3, 4]')"
-        stream = self.open_stream()
-        first = self.query(stream, sql, page_rows=1)
-        yield from self.await_read(first)
+        read = Read(sql, None, Outcome(), page_rows=1)
+        yield from self.start_read(read)
         try:
-            page = first.get()
+            page = read.reply.get()
             rows = decode_rows(page.rows)
             while page.more is not None:
                 yield from self.wait(150)
-                page = self.fetch(page.more, 1).get()
+                page = self.readers.next_page(page.more, 1)
                 rows += decode_rows(page.rows)
         except Rejected as error:
             if not ("no room" in str(error) or "shutting down" in str(error)):
@@ -189,7 +189,6 @@ class Simulation(CheckpointedNode):
         else:
             assert rows == [[value, rows[0][1]] for value in (1, 2, 3, 4)]
             self.events["complete results"] += 1
-        self.close_stream(stream)
 
     def compaction(self) -> Activity:
         self.checkpoint_thread.submit(self.jobs.copy, self.record)
@@ -242,7 +241,7 @@ class Simulation(CheckpointedNode):
             self.writer_thread.pending.clear()
         incoming = self.path.with_name("incoming")
         copy(self.path, incoming, Disk())
-        self.readers.stop()
+        self.readers.pool.stop()
         self.jobs.close_database()
         self.machine.close()
         self.jobs.release_file()
@@ -275,7 +274,7 @@ class Simulation(CheckpointedNode):
             self.tick()
 
     def check_resumed(self) -> None:
-        self.readers.stop()
+        self.readers.pool.stop()
         if self.machine.in_transaction:
             self.commit()
         self.begin_write(30)

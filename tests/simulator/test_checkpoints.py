@@ -11,7 +11,7 @@ from raftsql.replica.checkpoints import rules
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.checkpoints.rules import Checkpoints, CopyProgress, Result, Sample
 from raftsql.replica.files.background_jobs import BackgroundJobs
-from raftsql.replica.reads.supervisor import Supervisor
+from raftsql.replica.reads.worker_pool import WorkerPool
 from tests.engine.power_loss import PowerDisk
 from tests.simulator.checkpoints import simulate
 
@@ -36,7 +36,7 @@ BUGS = {
     "no-hard-bound": (Sample, "bound_bytes", 1 << 60, "not bounded"),
     "scans-not-evicted": (BackgroundJobs, "evict", lambda _: None, "not bounded"),
     "scans-never-hurry": (rules, "HURRY_FRACTION", inf, "no hurry"),
-    "results-not-stored": (Supervisor, "store_results", lambda *_, **__: None, "not bounded"),
+    "results-not-stored": (WorkerPool, "store_results", lambda *_, **__: None, "not bounded"),
     "held-wal-not-synced": (PowerDisk, "sync_open_file", lambda *_: None, "not durable"),
     "failed-sync-retried": (CheckpointJobs, "_has_failed", fixed(False), "durable"),
 }

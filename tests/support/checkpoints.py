@@ -1,35 +1,23 @@
 """Runs the checkpoints' real state machine and jobs on a real database, in simulated time.
 
-The caller decides how long the threads take. The read views are in real readers, below a real
-`Supervisor`. They respond at once, but the supervisor knows only their latest reports.
+The caller decides how long the threads take. The read views are those of a real `WorkerPool`.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
-from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.snapshot import Disk
-from raftsql.raft.membership import Membership
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
 from raftsql.replica.checkpoints.rules import Checkpoints, Phase, Result, Sample
 from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.files.disk_space import wal_file_bytes
-from raftsql.replica.reads.supervisor import ReaderHandle, Supervisor
-from raftsql.replica.requests import Read
-from raftsql.sql.access import Access
-from raftsql.sql.commands import ErrorCode
-from raftsql_common.frames import Fetch
 from tests.simulator.timeline import MS, Timeline
 from tests.support.engine import store_position
-from tests.support.reader_stream import ReaderStream, StreamCursor
-from tests.support.readers import InProcessReader, Outcome, new_page
+from tests.support.readers import Readers
 
 PAGE_BYTES = 4096
 
@@ -85,39 +73,6 @@ class Thread:
         timeline.after(self._free_at - half - timeline.now, work)
 
 
-class Transaction:
-    """What a `ReaderStream` needs of a `ClientTransaction` that only reads."""
-
-    snapshot: ReaderStream
-    successes = 0
-
-    def use_snapshot(self, snapshot: ReaderStream) -> None:
-        self.snapshot = snapshot
-
-    def end(self, error_code: ErrorCode, message: str) -> None:
-        pass
-
-
-def _lone_leader(now_ms: Callable[[], int]) -> Any:
-    """Return what a `Supervisor` needs of a `Replica`, apart from the values that change."""
-    node = SimpleNamespace(id=1, leader=1, term=1, removed=False, membership=Membership({}))
-    node.lease_until, node.expect_readers = 1 << 60, lambda: None
-    return SimpleNamespace(
-        node=node,
-        io=SimpleNamespace(now_ms=now_ms),
-        scheduler=SimpleNamespace(),
-        reads=SimpleNamespace(caught_up_at_ms=None),
-        stopped=False,
-        suspended="",
-        handovers=[],
-        read_rejection=lambda: None,
-    )
-
-
-def _raise(error: BaseException) -> None:
-    raise error
-
-
 class CheckpointedNode:
     """A database whose table `t` has one row, in which `n` is the applied index."""
 
@@ -130,78 +85,16 @@ class CheckpointedNode:
         self.machine.run("CREATE TABLE t (n, pad); INSERT INTO t VALUES (0, NULL)")
         self.applied = 0
         self.space_bytes = 1 << 40
-        self._replica = _lone_leader(lambda: self.now_ms)
-        self._page = new_page()
-        self._reader_steps: deque[Callable[[], None]] = deque()
-        self._fetch_ids = count(1 << 40)
-        access = Access()
-        self.readers = Supervisor(
-            self._replica, self._page, self._start_reader, access=lambda: access, fail=_raise
-        )
+        self.readers = Readers(path)
         self.jobs = CheckpointJobs(path, lambda: self.machine, disk)
         self.background_jobs = BackgroundJobs()
-        self.checkpoints = Checkpoints(self, self.readers, self.background_jobs)
+        self.checkpoints = Checkpoints(self, self.readers.pool, self.background_jobs)
         self.checkpoint_thread = Thread(self.timeline, job_ms)
         self.writer_thread = Thread(self.timeline, job_ms)
 
     @property
     def now_ms(self) -> int:
         return self.timeline.now // MS
-
-    # Queries. An `Outcome` has no value while its query waits in a read pause.
-
-    def _start_reader(self, handle: ReaderHandle) -> InProcessReader:
-        def schedule(step: Callable[[], None]) -> None:
-            self._reader_steps.append(step)
-            self.timeline.after(0, self._run_readers)
-
-        return InProcessReader(
-            self.readers,
-            handle,
-            self.path,
-            self._page,
-            now_ms=lambda: self.now_ms,
-            schedule=schedule,
-        )
-
-    def _publish(self) -> None:
-        replica = self._replica
-        replica.io.machine, replica.node.now = self.machine, self.now_ms
-        replica.node.log = SimpleNamespace(committed=self.applied, applied=self.applied)
-        self.readers.publish()
-
-    def _run_readers(self) -> None:
-        while self._reader_steps:
-            self._reader_steps.popleft()()
-
-    def open_stream(self, *, in_transaction: bool = False) -> ReaderStream:
-        self._publish()
-        transaction: Any = Transaction() if in_transaction else None
-        return ReaderStream(self.readers, transaction)
-
-    def query(self, stream: ReaderStream, sql: str, page_rows: int = 0) -> Outcome:
-        outcome = Outcome()
-        read = Read(sql, None, outcome, page_rows=page_rows)
-        return self._request(stream, outcome, lambda: stream.run(read))
-
-    def fetch(self, cursor: StreamCursor, page_rows: int = 0) -> Outcome:
-        outcome, fetch = Outcome(), Fetch(next(self._fetch_ids), cursor.number, page_rows)
-        return self._request(cursor.stream, outcome, lambda: cursor.stream.request(fetch, outcome))
-
-    def _request(self, stream: ReaderStream, outcome: Outcome, send: Callable[[], None]) -> Outcome:
-        if stream.is_open:
-            send()
-            self._run_readers()
-        else:
-            assert not self.readers.kills, "only `Supervisor.stop` may end a reader that is in use"
-            outcome.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
-        return outcome
-
-    def close_stream(self, stream: ReaderStream) -> None:
-        stream.reader.close_stream(stream._number)
-        self._run_readers()
-
-    # Writes and checkpoints.
 
     def start(self, phase: Phase) -> None:
         if phase is Phase.RESTARTING:
@@ -220,13 +113,10 @@ class CheckpointedNode:
     def commit(self) -> None:
         self.applied += 1
         self.machine.commit_at(self.applied)
-        self._publish()
         self.checkpoints.apply_submitted()
 
     def tick(self) -> None:
         """Give the state machine a sample, and let the time until the next one pass."""
-        self._publish()
-        self.readers.sweep()
         sample = Sample(
             wal_bytes=self.machine.wal_bytes,
             file_bytes=wal_file_bytes(self.path),
@@ -239,7 +129,7 @@ class CheckpointedNode:
         self.timeline.run(self.timeline.now + TICK_MS * MS, max_steps=100_000)
 
     def close(self) -> None:
-        self.readers.stop()
+        self.readers.close()
         self.jobs.close_database()
         self.machine.close()
         self.jobs.release_file()

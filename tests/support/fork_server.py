@@ -285,8 +285,8 @@ def serve(requests: socket.socket, listener: socket.socket) -> None:
         vars(import_module(module))["subprocess"] = SimpleNamespace(
             **vars(subprocess) | {"Popen": popen}
         )
-    # Few nodes need a reader, and preparing for one costs each of them 0.3 s of CPU time.
-    import_module("raftsql.replica.database").Database.prepare_readers = lambda self: None
+    # Few tests need a read worker, and preparing for one costs each node 0.3 s of CPU time.
+    import_module("raftsql.replica.database").Database.prepare_workers = lambda self: None
     # On a busy machine, any request can be so slow that a concurrent transaction keeps the lock.
     vars(import_module("raftsql.replica.write_queue.transactions"))["MAX_REPLAYABLE_MS"] = 60_000
     gc.freeze()  # Otherwise each process spends 0.2 s scanning the imported objects at exit.

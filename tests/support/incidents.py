@@ -5,7 +5,7 @@ retries hide most of them from clients, so a test's own assertions would pass.
 
 All processes of a node share its log. The node logs an error with the exit status if the process of
 one of its databases exits. Python's fault handler reports a crash of any other process, such as a
-reader.
+read worker.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs a single-node cluster with a real event loop, real threads, processes and files."""
+"""Runs a single-node cluster with a real event loop, real threads and real files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.transport import Release
-from raftsql.replica.write_queue.transactions import ClientTransaction
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,
@@ -34,7 +33,6 @@ from raftsql.sql.commands import (
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
 from raftsql_common.frames import StatementOptions, decode_rows
-from tests.support.reader_stream import ReaderStream, query_in
 from tests.support.waiting import until
 
 CLUSTER_ID = 7
@@ -96,7 +94,6 @@ class RunningReplica:
     def __init__(self, replica_loop: ReplicaLoop) -> None:
         self.replica_loop = replica_loop
         self.database = Database(replica_loop)
-        self._stream: ReaderStream | None = None
 
     async def write(self, sql: str, *parameters: Any) -> Done:
         """Execute a write that must succeed, and return its result."""
@@ -135,24 +132,20 @@ class RunningReplica:
     async def restore(self, restore: Restore, **fields: Any) -> tuple[int, Any]:
         return await self.propose(CommandKind.RESTORE, encode(restore), **fields)
 
-    def ask(
-        self, sql: str, transaction: ClientTransaction | None = None, **fields: Any
-    ) -> asyncio.Future[Any]:
-        """Start a query in a reader, and return a future for its result."""
+    def ask(self, sql: str, **fields: Any) -> tuple[Read, asyncio.Future[Any]]:
+        """Start a read. Return the read and a future for its result."""
         reply = FutureResponder()
         fields.setdefault("options", StatementOptions(consistency=Consistency.STALE))
         read = Read(sql, fields.pop("parameters", None), reply, **fields)
-        if transaction is not None:
-            query_in(transaction, self.replica_loop.readers, read)
-            return reply.future
-        if self._stream is None or not self._stream.is_open:
-            self._stream = ReaderStream(self.replica_loop.readers)
-        self._stream.run(read)
-        return reply.future
+        self.replica_loop.replica.read(read)
+        self.replica_loop.replica.reads.begin()
+        self.replica_loop.wake()
+        return read, reply.future
 
     async def page(self, sql: str, **fields: Any) -> Page:
         """Run a query, and return the first page of its result."""
-        page = await asyncio.wait_for(self.ask(sql, **fields), TIMEOUT_SECONDS)
+        _, future = self.ask(sql, **fields)
+        page = await asyncio.wait_for(future, TIMEOUT_SECONDS)
         assert isinstance(page, Page), f"the query failed: {page}"
         return page
 
@@ -162,7 +155,6 @@ class RunningReplica:
 
     async def current_rows(self, sql: str) -> list[Any]:
         """Like `rows`, but first wait until every committed entry is applied."""
-        await self.database.catch_up(TIMEOUT_SECONDS)  # An entry may end the readers.
         return await self.rows(sql, options=StatementOptions(consistency=Consistency.LINEARIZABLE))
 
     async def until_leads(self) -> None:

@@ -1,4 +1,4 @@
-"""Reads the CPU time, memory usage and relatives of processes.
+"""Reads the CPU time and memory usage of processes.
 
 All values are zero for a process that has exited.
 """
@@ -50,29 +50,6 @@ def family(pids: Iterable[int]) -> list[int]:
             tasks = Path(f"/proc/{pid}/task").glob("*/children")
             asked += [int(child) for task in tasks for child in _read(task).split()]
     return found
-
-
-def fork_servers(pid: int) -> list[int]:
-    """Return the fork servers of a node and its databases. Each leads its own process group."""
-    found = []
-    for descendant in family([pid])[1:]:
-        with suppress(ProcessLookupError):
-            if os.getpgid(descendant) == descendant:
-                found.append(descendant)
-    return found
-
-
-def readers(pid: int) -> list[int]:
-    """Return the readers of a node and its databases."""
-    return [reader for server in fork_servers(pid) for reader in family([server])[1:]]
-
-
-def descriptors(pid: int) -> int:
-    """Return the number of a process's open file descriptors."""
-    try:
-        return len(os.listdir(f"/proc/{pid}/fd"))
-    except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last is for a zombie.
-        return 0
 
 
 def _read(path: Path) -> str:

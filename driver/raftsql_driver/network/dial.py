@@ -92,7 +92,7 @@ class Attempt:
         except Unavailable as error:
             self._race.failed(self, error)
             return None
-        return self._socket if self.handshake.is_complete else None
+        return self._socket if self.handshake.frames else None
 
     def close(self) -> None:
         self._steps.close()
@@ -128,15 +128,6 @@ class Attempt:
             self._race.exclude(monotonic() - began)
             opened.sendall(proof)
         while not handshake.frames:
-            handshake.receive((yield from self._read(opened)))
-        if handshake.handover is not None:
-            if (context := handshake.reader_context()) is not None:
-                opened = self._socket = socket.socket(fileno=opened.detach())
-                opened.setblocking(False)
-                opened = self._socket = context.wrap_socket(opened, do_handshake_on_connect=False)
-                yield from _when_ready(opened, opened.do_handshake)
-            opened.sendall(handshake.handover.ticket)
-        while not handshake.is_complete:
             handshake.receive((yield from self._read(opened)))
 
     def _look_up(self) -> Waits[Any]:

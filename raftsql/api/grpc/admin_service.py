@@ -6,7 +6,7 @@ may reach only one node, or a load balancer, so a node also relays the calls for
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial, wraps
 from operator import attrgetter
@@ -32,12 +32,12 @@ from raftsql.net.messages import to_message
 from raftsql.raft.membership import DemoteMember, MemberChange, PromoteMember, RemoveMember
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.database import MAX_HAND_OVER_SECONDS, Database, RequestError, TransferFailed
-from raftsql.session.activity import Activity as ClientActivity
 from raftsql.session.activity import ActivityMonitor, State
 from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
 from raftsql.sql.classify import Mode
 from raftsql_common.backup_label import Origin
+from raftsql_common.frames import decode_rows
 from raftsql_proto import admin_pb2
 
 MAX_CHANGE_SECONDS = 10.0
@@ -53,6 +53,10 @@ MAX_TRANSFER_SECONDS = MAX_HAND_OVER_SECONDS + 10.0
 
 MAX_REPAIR_SECONDS = 25.0
 """Maximum time to elect a leader and to commit an operator's choice."""
+
+_ANY_TABLE_SQL = (
+    "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
+)
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -210,9 +214,9 @@ class AdminService(LeaderService):
         return admin_pb2.TransferResponse(leader=group.leader)
 
     async def Statements(self, request: object, context: Context) -> admin_pb2.StatementsResponse:
-        clients = self.attached(self.clients)
-        await clients.collect_reports()
-        local = partial(self._reporter().statements, clients.request_metrics.statements)
+        metrics = self.attached(self.clients).request_metrics
+        metrics.record_completed()
+        local = partial(self._reporter().statements, metrics.statements)
         parts, missing = await self.ask_all("Statements", request, local)
         return admin_pb2.StatementsResponse(
             statements=summed(statement for part in parts for statement in part.statements),
@@ -224,16 +228,14 @@ class AdminService(LeaderService):
         self, request: object, context: Context
     ) -> admin_pb2.ResetStatementsResponse:
         async def local() -> None:
-            clients = self.attached(self.clients)
-            await clients.collect_reports()
-            clients.request_metrics.statements.reset()
+            self.attached(self.clients).request_metrics.statements.reset()
 
         _, missing = await self.ask_all("ResetStatements", request, local)
         return admin_pb2.ResetStatementsResponse(missing=missing)
 
     async def Activity(self, request: object, context: Context) -> admin_pb2.ActivityResponse:
         async def local() -> admin_pb2.ActivityResponse:
-            activities = await self._reporter().activities(await self._activities())
+            activities = await self._reporter().activities(self._monitor.activities())
             return admin_pb2.ActivityResponse(activities=activities)
 
         parts, missing = await self.ask_all("Activity", request, local)
@@ -253,10 +255,9 @@ class AdminService(LeaderService):
 
     async def _cancel(self, number: int) -> admin_pb2.UnlockResponse:
         """Cancel this node's activity with the ID `number`, or the lock's holder if it is 0."""
-        activities = await self._activities()
         holder = self._describe().write_lock_holder
         wanted = number or (holder and holder.transaction)
-        activity = next((each for each in activities if each.id == wanted), None)
+        activity = next((each for each in self._monitor.activities() if each.id == wanted), None)
         if activity is None or activity.state is State.COMMITTING:
             return admin_pb2.UnlockResponse()
         self._monitor.cancel(activity)
@@ -264,10 +265,6 @@ class AdminService(LeaderService):
             return to_message(admin_pb2.UnlockResponse, {"rolled_back": holder})
         (canceled,) = await self._reporter().activities([activity])
         return admin_pb2.UnlockResponse(canceled=canceled)
-
-    async def _activities(self) -> Iterator[ClientActivity]:
-        reports = await self.attached(self.clients).collect_reports(lists_activities=True)
-        return self._monitor.activities(reports)
 
     @property
     def _monitor(self) -> ActivityMonitor:
@@ -345,10 +342,7 @@ class AdminService(LeaderService):
     @on_leader(repeatable=True)
     async def RestoreTarget(self, _: object) -> admin_pb2.RestoreTargetResponse:
         database = self.running
-        names = await database.table_names(MAX_CHANGE_SECONDS)
-        tables = [
-            name for name in names if names[name] == "table" and not name.startswith("sqlite_")
-        ]
+        tables = decode_rows(await database.catch_up(MAX_CHANGE_SECONDS, _ANY_TABLE_SQL))
         return admin_pb2.RestoreTargetResponse(
             cluster=self._origin.cluster,
             database_id=database.group.cluster_id,

@@ -41,6 +41,7 @@ from raftsql.sql.access import (
 )
 from raftsql.sql.access import Change as AnyChange
 from raftsql.sql.commands import CommandKind, Failed, Settings, decode_result, encode, of_user
+from raftsql_common.frames import decode_rows
 from raftsql_common.routing import MAIN
 from raftsql_proto import users_pb2
 from raftsql_proto.users_pb2_grpc import UsersStub
@@ -65,7 +66,15 @@ FIRST_ADMIN: Final = "root"
 FIRST_ADMIN_POLL_SECONDS: Final = 0.1
 
 MAX_SUGGESTION_TABLES: Final = 1000
-"""Maximum number of table names that are compared with a misspelled one."""
+"""Maximum number of table names that are searched for a spelling suggestion."""
+
+_NAMES_SQL: Final = (
+    "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')"
+    " AND name NOT LIKE 'sqlite\\_raftsql\\_%' ESCAPE '\\'"
+    f" ORDER BY name <> ?1 COLLATE NOCASE, name LIMIT {MAX_SUGGESTION_TABLES}"
+)
+"""A query that lists tables and views. A name that matches the parameter sorts first, so the LIMIT
+clause never omits that name."""
 
 _ROLES: Final = {
     users_pb2.ROLE_NONE: Role.NONE,
@@ -362,12 +371,10 @@ def _role(number: users_pb2.Role, *, at_least: Role = Role.NONE) -> Role:
 
 async def unknown_table_error(database: Database, table: str, seconds: float) -> str | None:
     """Return an error message if no table or view has this name, and otherwise None."""
-    tables = await database.table_names(seconds)
-    names = {fold_name(name): name for name in tables if not name.startswith("sqlite_raftsql_")}
+    rows = await database.catch_up(seconds, _NAMES_SQL, table)
+    names = {fold_name(name): str(name) for (name,) in decode_rows(rows)}
     if fold_name(table) in names:
         return None
-    matches = difflib.get_close_matches(
-        fold_name(table), sorted(names)[:MAX_SUGGESTION_TABLES], n=1
-    )
+    matches = difflib.get_close_matches(fold_name(table), names, n=1)
     hint = f"; did you mean {names[matches[0]]}?" if matches else ""
     return f"no such table: {table}{hint}"

@@ -128,14 +128,14 @@ class FunctionHost:
 
     SQLite counts a function call as a single instruction, however long the call takes. Each
     function therefore calls the connection's progress handler before doing any work. The date
-    functions of a reader don't, because that costs as much as they do. The node kills a reader
-    that is slow to stop.
+    functions of a read worker don't, because its handler's system call costs as much as they do.
+    The node kills a worker that is slow to stop.
     """
 
     def __init__(
-        self, progress: Callable[[], bool] = lambda: False, *, in_reader: bool = False
+        self, progress: Callable[[], bool] = lambda: False, *, in_worker: bool = False
     ) -> None:
-        self._in_reader = in_reader
+        self._in_worker = in_worker
         self._progress = progress
         self._seed = int.from_bytes(apsw.randomness(8), "little")
         self._random: SeededRandom | None = None
@@ -151,9 +151,9 @@ class FunctionHost:
     def install(self, connection: apsw.Connection) -> None:
         """Register the functions on `connection`. Defaults, triggers and views may call them.
 
-        Only a reader's connection gets sqlite-vec's own functions. See `vectors`.
+        Only a read worker's connection gets sqlite-vec's own functions. See `vectors`.
         """
-        if self._in_reader:
+        if self._in_worker:
             vectors.load_extension(connection)
         else:
             self._forward_vector_functions(connection)
@@ -187,7 +187,7 @@ class FunctionHost:
     def _wrap(self, name: str) -> Callable[..., Any]:
         function: Callable[..., Any] = getattr(self._functions, name)
         is_date = name.startswith("django_")
-        if is_date and self._in_reader:
+        if is_date and self._in_worker:
             return function
 
         def call(*arguments: apsw.SQLiteValue) -> Any:

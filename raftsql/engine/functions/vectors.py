@@ -17,7 +17,7 @@ distance. Three rules guarantee this for all of `allowlist.INEXACT_FUNCTIONS`:
 sqlite-vec's own conversion accepts NaN and malformed text, so `to_blob` replaces it.
 
 sqlite-vec crashes if an allocation fails while it parses text, and a write limits the memory of the
-node's whole process. Only readers therefore load sqlite-vec into their connections. All other
+node's whole process. Only read workers therefore load sqlite-vec into their connections. All other
 connections call it through `SqliteVec`. Python functions can't pass subtypes, so these connections
 don't have `allowlist.TYPED_VECTOR_FUNCTIONS`.
 """

@@ -1,1 +1,1 @@
-"""Runs queries on read-only connections, in a reader or for the node itself."""
+"""Runs queries on read-only connections, in the node or in a worker process."""

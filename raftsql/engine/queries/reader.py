@@ -34,11 +34,9 @@ from raftsql.engine.sqlite import connection, system_tables
 from raftsql.engine.sqlite.authorizer import DENY, OK, authorize_query, covers_all_columns, uses_of
 from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, ConnectionKind, open_connection
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
-from raftsql.engine.sqlite.system_tables import POSITION_SQL
 from raftsql.engine.statements import like
 from raftsql.raft.messages import Position
 from raftsql.sql.access import READS, Permissions, fold_name
-from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql.sql.references import joined_tables
 from raftsql_common.tokens import quoted
@@ -192,7 +190,7 @@ def cursor_of(page: Page | Failed | None) -> ServerCursor | None:
     return page.more if isinstance(page, Page) else None
 
 
-class ReadConnection:
+class Reader:
     """A read-only connection that runs each query with its client's counters and permissions."""
 
     def __init__(
@@ -201,9 +199,9 @@ class ReadConnection:
         *,
         vfs: str = "",
         case_sensitive_like: bool = False,
-        in_reader: bool = False,
+        in_worker: bool = False,
     ) -> None:
-        self._in_reader = in_reader
+        self._in_worker = in_worker
         self._internal = True
         """Whether raftsql is running an internal statement instead of a client's query."""
         self._expired: Expired | None = None
@@ -256,7 +254,7 @@ class ReadConnection:
         for name, function in counters.items():
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
         connection.create_scalar_function("raftsql_position", self._position, 0)
-        FunctionHost(self._is_expired, in_reader=self._in_reader).install(connection)
+        FunctionHost(self._is_expired, in_worker=self._in_worker).install(connection)
         connection.authorizer = self._authorize
         connection.exec_trace = self._before_first_step
         connection.set_progress_handler(self._is_expired, PROGRESS_STEPS)
@@ -277,7 +275,7 @@ class ReadConnection:
 
     def position(self) -> Position:
         """Return the log position of the read view, opening the view if necessary."""
-        ((index, term, _),) = self.control(POSITION_SQL)  # See `_execute` for the cache.
+        ((index, term, _),) = self.control(system_tables.POSITION_SQL, can_cache=False)
         return Position(index=index, term=term)
 
     def _position(self, *_: apsw.SQLiteValue) -> str:
@@ -320,6 +318,15 @@ class ReadConnection:
             self.connection.authorizer = self._authorize  # This expires the prepared statements.
             self._view_version = version
             self._current_texts.clear()
+
+    def try_open_view(self) -> bool:
+        """Open a new read view, and return whether `pin_schema` has already loaded its schema.
+
+        If the result is False, the caller must end the transaction without running a query.
+        """
+        self.end_transaction()  # The last ROLLBACK may have failed for lack of memory.
+        self.control("BEGIN")
+        return self.control("PRAGMA schema_version") == self._schema_version
 
     def _reload_sqlite_schema(self) -> None:
         self.control(_SCHEMA_SQL)
@@ -369,17 +376,6 @@ class ReadConnection:
             with suppress(Exception):
                 self.control(first_use, can_cache=False)
 
-    def denial_of(
-        self, sql: str, parameters: Parameters, permissions: Permissions, limits: PageLimits
-    ) -> Failed | None:
-        """Return the error if `permissions` forbid a query that has already run in this view."""
-        # An EXPLAIN needs the permissions of its statement, but doesn't run it.
-        explained = sql if leading_word(sql) in ("EXPLAIN", "PRAGMA") else f"EXPLAIN {sql}"
-        page = self.first(explained, parameters, self._counters, limits, permissions)
-        if (rest := cursor_of(page)) is not None:
-            rest.close()
-        return page if isinstance(page, Failed) else None
-
     def _first_restricted(
         self, permissions: Permissions, sql: str, parameters: Parameters, limits: PageLimits
     ) -> Page | Failed:
@@ -424,7 +420,7 @@ class ReadConnection:
         try:
             if shows_schema and "_check" in sql.lower():
                 self._refresh_full_text()
-            can_cache = self._permissions is None and not shows_schema and POSITION_SQL not in sql
+            can_cache = self._permissions is None and not shows_schema
             cursor = self.connection.execute(sql, parameters, can_cache=can_cache)
             if not self._text:
                 return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, "the query is empty")

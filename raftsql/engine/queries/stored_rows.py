@@ -2,7 +2,7 @@
 
 The query runs ahead of its client one page at a time, so the client can keep fetching meanwhile.
 If the file may not grow further, the client gets the stored pages, and then the query continues.
-The file has no name, so it disappears with the reader.
+The file has no name, so it disappears with the worker.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftsql.engine.queries.reader import (
     LocalCursor,
     Page,
     PageLimits,
-    ReadConnection,
+    Reader,
     ServerCursor,
     cursor_of,
 )
@@ -36,8 +36,8 @@ _decode: Final = msgspec.msgpack.Decoder(_StoredPage | Failed).decode
 class StorableCursor(ServerCursor):
     """The remaining rows of a result: first the stored pages, and then those of the open query."""
 
-    def __init__(self, connection: ReadConnection, query: LocalCursor, directory: Path) -> None:
-        self._connection = connection
+    def __init__(self, reader: Reader, query: LocalCursor, directory: Path) -> None:
+        self._reader = reader
         self._query = query
         self.needs_view = True
         """Whether the query has further rows."""
@@ -66,7 +66,7 @@ class StorableCursor(ServerCursor):
         return Page(page.columns, page.rows, page.length, self if has_more else None)
 
     def _run_query(self, limits: PageLimits) -> _StoredPage | Failed:
-        page = self._connection.next(self._query, limits)
+        page = self._reader.next(self._query, limits)
         if cursor_of(page) is None:
             self._query.close()
             self.needs_view = False

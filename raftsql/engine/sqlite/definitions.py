@@ -64,6 +64,7 @@ class Definition:
         self.parents = set(_parents(tokens) if self.kind == "table" else ())
         """The tables that a table's foreign keys refer to."""
         generated = _generated(tokens) if self.kind == "table" and "AS" in keys else []
+        self.has_generated_columns = bool(generated)
         self.defers = "DEFERRED" in keys
         self.uses_fail = "FAIL" in keys
         self.uses_like = "LIKE" in keys

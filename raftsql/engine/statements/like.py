@@ -6,7 +6,7 @@ connection may choose other query plans, and reports a schema with LIKE in an in
 column as corrupt. A connection that has run the PRAGMA therefore never serves a client that has the
 default setting:
 
-- A reader opens a second connection for case-sensitive queries.
+- A worker process opens a second connection for case-sensitive queries.
 - The writer runs the PRAGMA only for a statement that may evaluate LIKE. The writer then ends its
   SQLite transaction before the next command, and reconnects.
 

@@ -28,7 +28,7 @@ MAX_SCHEMA_CHARACTERS: Final = 8 << 20
 
 MAX_SCHEMA_TOKENS: Final = 1_000_000
 """Maximum total number of tokens in all definitions. Analyzing this many takes about 4 s. A node's
-start, a rollback and a new reader may all need that analysis, and can't interrupt it."""
+start, a rollback and a new read worker may all need that analysis, and can't interrupt it."""
 
 MAX_STATISTICS_ROWS: Final = 100_000
 """Maximum number of rows in `sqlite_stat1`, which SQLite reads whenever it loads the schema."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -67,8 +68,13 @@ def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = 
         datadir.remove_install_marker(installed)
     if shared is not None:
         shared.database_opened()
-    readers = Readers(datadir.database)
+    readers = open_readers(datadir.database, machine)
     return Stores(datadir, journal, machine, readers, datadir.read_repair_record(), shared)
+
+
+def open_readers(database: Path, machine: StateMachine) -> Readers:
+    """Return the readers of a database, which check each read against the current grants."""
+    return Readers(database, time.perf_counter, access=lambda: machine.access)
 
 
 def reconcile_journal(

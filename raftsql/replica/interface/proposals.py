@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, StatementOptions
@@ -23,7 +23,7 @@ class Preemption(NamedTuple):
 
 
 class FutureReply:
-    """A `Reply` that resolves a future with the log index and the encoded result."""
+    """A `Reply` that resolves a future with the log index and the encoded result or rows."""
 
     def __init__(self) -> None:
         self.future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
@@ -33,7 +33,9 @@ class FutureReply:
             self.future.set_result((index, payload))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
-        raise AssertionError("internal commands must not return rows")
+        if page.more is not None:
+            page.more.close()
+        self.result(page.rows, index)
 
     def executing(self) -> None:
         pass
@@ -114,26 +116,39 @@ class Proposals:
         finally:
             timer.cancel()
 
-    async def catch_up(self, seconds: float) -> None:
-        """Wait until a read index that doesn't depend on clocks has been applied.
+    async def quorum_read(self, sql: str, parameters: Sequence[str], seconds: float) -> bytes:
+        """Return the encoded rows of a query whose consistency doesn't depend on clocks.
 
         Raft rejects its pending reads whenever the leader changes, even in a planned transfer. The
         read is therefore repeated until a leader confirms it or `seconds` have passed.
         """
         deadline_ms = self._now_ms() + int(seconds * 1000)
-        options = StatementOptions(consistency=Consistency.QUORUM)
         while True:
             reply = FutureReply()
-            self._replica.read(Read("", None, reply, options=options, deadline_ms=deadline_ms))
-            self._wake()
+            options = StatementOptions(consistency=Consistency.QUORUM)
+            read = Read(sql, list(parameters), reply, options=options, deadline_ms=deadline_ms)
             try:
-                await reply.future
-                return
+                return await self._read(read, reply)
             except RequestError as error:
                 is_late = self._now_ms() + RETRY_MS >= deadline_ms
                 if error.error_code is not ErrorCode.NOT_LEADER or is_late:
                     raise
             await asyncio.sleep(RETRY_MS / 1000)
+
+    async def stale_read(self, sql: str, user: int, seconds: float) -> bytes:
+        """Return the encoded rows of a query on this node's current data."""
+        reply = FutureReply()
+        counters = ConnectionCounters(user=user)
+        deadline_ms = self._deadline_ms(seconds)
+        options = StatementOptions(consistency=Consistency.STALE)
+        read = Read(sql, None, reply, options=options, counters=counters, deadline_ms=deadline_ms)
+        return await self._read(read, reply)
+
+    async def _read(self, read: Read, reply: FutureReply) -> bytes:
+        self._replica.read(read)
+        self._wake()
+        _, rows = await reply.future
+        return rows
 
     def _unlock(self, reason: str) -> None:
         self._replica.scheduler.abort_open_transaction(reason)

@@ -1,1 +1,1 @@
-"""The node's side of reads: the supervisor of its reader processes, and change feeds."""
+"""Schedules queries and change feeds, in the event loop or on worker processes."""

@@ -1,70 +1,108 @@
 """Divides a node's memory for reads.
 
-A reader that has a permit may use `max_read_memory_bytes`, which the reader enforces itself. All
-other readers together have that amount once more, and spend it in this order:
+A worker that runs a query may use `max_read_memory_bytes`, which the worker enforces itself. All
+other workers together have that amount once more, and spend it in this order:
 
 1. The processes. Their number is limited so that they always fit, unless some are *large*.
-2. Open results. If these don't fit, a large reader is killed.
+2. Open results. If these don't fit, a large worker is killed.
 3. Caches, which get what is left, up to half. The least recently used ones are dropped first.
+
+SQLite sorts as much data in memory as its page cache may hold, and an open result keeps its sort.
+A query therefore gets a large cache only while there is room for such a sort.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
-from typing import Final, Protocol, TypeVar
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import Final, TypeVar
 
-from raftsql.replica.reads.protocol import Usage
+from raftsql.engine.queries.read_worker import SMALL_CACHE_BYTES, large_cache_bytes
 
-MAX_READERS: Final = 64
-"""Number of readers beyond which an idle one gives way to a new one, whatever the budget."""
+MAX_WORKERS: Final = 64
+"""Number of workers beyond which read views share workers, however large the budget is.
 
-PROCESS_BYTES: Final = 6 << 20
-"""The memory of a reader outside SQLite."""
+A worker takes about ten times the memory of a further connection.
+"""
 
-SMALL_READER_BYTES: Final = 10 << 20
-"""The memory of a reader's read views above which the reader counts as large."""
+PROCESS_BYTES: Final = 4 << 20
+"""The memory of a worker outside SQLite."""
 
-
-class _Reader(Protocol):
-    user: int
-    usage: Usage
+SMALL_WORKER_BYTES: Final = 12 << 20
+"""The memory of a worker's read views above which the worker counts as large."""
 
 
-R = TypeVar("R", bound=_Reader)
+@dataclass(eq=False, kw_only=True)
+class Usage:
+    """A worker's memory between its queries."""
+
+    user: int = 0
+    memory_bytes: int = 0
+    """The memory that its read views need."""
+    cache_bytes: int = 0
+    """The further memory that it can give back."""
+    used_ms: int = 0
+    """The time of its latest use."""
+
+    @property
+    def total_bytes(self) -> int:
+        return self.memory_bytes + self.cache_bytes
+
+    @property
+    def is_large(self) -> bool:
+        return self.memory_bytes > SMALL_WORKER_BYTES
+
+    def free(self, size_bytes: int) -> None:
+        """Record that the read views need less. The process keeps that memory for reuse."""
+        self.memory_bytes -= size_bytes
+        self.cache_bytes += size_bytes
+
+
+U = TypeVar("U", bound=Usage)
 
 
 class MemoryBudget:
-    """The decisions about the readers that have no permit."""
+    """The decisions that follow from `max_read_memory_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        self.max_readers = min(MAX_READERS, max_bytes // (PROCESS_BYTES + SMALL_READER_BYTES))
+        self.max_workers = min(MAX_WORKERS, max_bytes // (PROCESS_BYTES + SMALL_WORKER_BYTES))
+        self._large_cache_bytes = large_cache_bytes(max_bytes)
 
-    def reader_to_kill(self, readers: Collection[R]) -> R | None:
-        """If the open results don't fit, return the largest reader of the user who has the most."""
-        if self._free_bytes(readers) >= 0:
+    def cache_size(self, worker: Usage, workers: Iterable[Usage], busy: int) -> int:
+        """Return the size of the page cache for `worker`, which is one of `busy` busy workers."""
+        large = _large(workers)
+        needed = sum(each.memory_bytes for each in large) + busy * self._large_cache_bytes
+        has_room = needed <= self.max_bytes // 2 and worker.memory_bytes < self.max_bytes // 16
+        return self._large_cache_bytes if has_room else SMALL_CACHE_BYTES
+
+    def worker_to_kill(self, workers: Collection[U]) -> U | None:
+        """If the open results don't fit, return the largest worker of the user who has the most."""
+        if self._free_bytes(workers) >= 0:
             return None
-        large = [reader for reader in readers if reader.usage.memory_bytes > SMALL_READER_BYTES]
+        large = _large(workers)
         by_user: Counter[int] = Counter()
-        for reader in large:
-            by_user[reader.user] += reader.usage.memory_bytes
-        return max(
-            large, key=lambda each: (by_user[each.user], each.usage.memory_bytes), default=None
-        )
+        for worker in large:
+            by_user[worker.user] += worker.memory_bytes
+        return max(large, key=lambda each: (by_user[each.user], each.memory_bytes), default=None)
 
-    def caches_to_drop(self, readers: Collection[R]) -> list[R]:
-        """Return the readers whose caches don't fit."""
-        room = min(self._free_bytes(readers), self.max_bytes // 2)
+    def caches_to_drop(self, workers: Collection[U]) -> list[U]:
+        """Return the workers whose caches don't fit."""
+        room = min(self._free_bytes(workers), self.max_bytes // 2)
         dropped = []
-        for reader in sorted(readers, key=lambda each: -each.usage.used_ms):
-            if reader.usage.cache_bytes > max(room, 0):
-                dropped.append(reader)
+        for worker in sorted(workers, key=lambda each: -each.used_ms):
+            if worker.cache_bytes > max(room, 0):
+                dropped.append(worker)
             else:
-                room -= reader.usage.cache_bytes
+                room -= worker.cache_bytes
         return dropped
 
-    def _free_bytes(self, readers: Collection[_Reader]) -> int:
-        # A user whose reader can't give way is not the fault of other users' results.
-        processes = min(len(readers), self.max_readers) * PROCESS_BYTES
-        return self.max_bytes - processes - sum(reader.usage.memory_bytes for reader in readers)
+    def _free_bytes(self, workers: Collection[Usage]) -> int:
+        # Workers beyond `max_workers` exist for running queries, and use the memory of those.
+        processes = min(len(workers), self.max_workers) * PROCESS_BYTES
+        return self.max_bytes - processes - sum(worker.memory_bytes for worker in workers)
+
+
+def _large(workers: Iterable[U]) -> list[U]:
+    return [worker for worker in workers if worker.is_large]

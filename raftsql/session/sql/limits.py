@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftsql.limits.charges import REQUEST_BYTES
-from raftsql.limits.quota import Quota, QuotaExceeded
+from raftsql.limits.quota import REQUEST_BYTES, Quota, QuotaExceeded
 from raftsql.session.sql.errors import Category, SqlSessionError
 
 MAX_REQUEST_BYTES: Final = 8 << 20

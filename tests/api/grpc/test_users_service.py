@@ -288,7 +288,7 @@ async def test_open_transaction_does_not_block_first_user(
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
     writer, reply = node.solo.replica_loop.replica.scheduler, FutureReply()
     transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
-    transaction.execute(TransactionRequest([Statement("CREATE TABLE mine(a)")], reply))
+    transaction.execute(TransactionRequest([Statement("CREATE TABLE mine(a)")], reply), None)
     await reply.future
     await node.change(user="root", add=AddUser(password=PASSWORD, role="ROLE_ADMIN"))
     assert node.authenticator.is_required
@@ -301,7 +301,7 @@ async def test_own_password_change_waits_for_open_transaction(
     monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0)
     replica, reply = node.solo.replica_loop.replica, FutureReply()
     transaction = replica.scheduler.begin(of_user(Settings.FOREIGN_KEYS, 1), mode=Mode.IMMEDIATE)
-    transaction.execute(TransactionRequest([Statement("DELETE FROM mine")], reply))
+    transaction.execute(TransactionRequest([Statement("DELETE FROM mine")], reply), None)
     node.solo.replica_loop.wake()
     await reply.future
     change = asyncio.create_task(node.change(by="ann", user="ann", password=PASSWORD + "!"))

@@ -66,7 +66,7 @@ def test_for_update_does_not_ask_for_the_lock_again(
     with suppress(raftsql.OperationalError):
         connection.execute(write)
     connection.execute("SELECT * FROM t FOR UPDATE")
-    assert len([run for run in world.sent if run.continues is None]) == 2
+    assert len(world.sent) == 2
     assert is_blocked(other)
 
 

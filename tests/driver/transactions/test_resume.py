@@ -82,26 +82,6 @@ def order(connection: Any, mode: str) -> None:
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("fault", ["crash", "partition", "transfer"])
 def test_hides_leader_change_at_every_message(world: World, fault: str, mode: str) -> None:
-    check_fault_is_hidden(world, fault, mode)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("mode", ["DEFERRED", "CONCURRENT"])
-@pytest.mark.parametrize("fault", ["crash_readers", "reset_read_streams"])
-def test_hides_loss_of_snapshot_at_every_message(world: World, fault: str, mode: str) -> None:
-    check_fault_is_hidden(world, fault, mode)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", ["crash", "transfer", "crash_readers"])
-def test_hides_fault_without_read_streams(
-    world: World, monkeypatch: pytest.MonkeyPatch, fault: str
-) -> None:
-    monkeypatch.setattr(world, "uses_read_streams", lambda: False)
-    check_fault_is_hidden(world, fault, "DEFERRED")
-
-
-def check_fault_is_hidden(world: World, fault: str, mode: str) -> None:
     world.plan({})
     order(world.connect(), mode)
     for number, moment in product(range(len(world.sent)), Moment):

@@ -1,16 +1,13 @@
 """Runs the blocking driver against three real nodes in one thread, on a virtual clock.
 
 Time passes only while the driver waits. A test can therefore lose the leader at an exact message.
-The readers run in the same thread, and a client opens a read stream for its first query.
 """
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -23,15 +20,13 @@ from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.network.cluster import BaseCluster, stream_lost
 from raftsql_driver.network.protocol import BaseStream
 from raftsql_driver.network.transport import ThreadTicket
-from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
+from raftsql_driver.steps import Lost, Pause, Request, Wait
 from tests.call_counts.clock import Clock
-from tests.call_counts.cluster import Cluster, EventLoop, Node, ReaderProcess, running_cluster
+from tests.call_counts.cluster import Cluster, EventLoop, Node, running_cluster
 from tests.support.raw_client import greeting
 
 STEP_MS = 40
 URL = "raftsql://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3/"
-
-_UNCOUNTED = frames.Rollback, frames.Release, frames.KeepAlive, frames.OpenWriteSession
 
 
 class Moment(Enum):
@@ -45,30 +40,17 @@ class Moment(Enum):
 
 
 class Stream(BaseStream):
-    """A main stream."""
-
     def __init__(self, world: World, node: Node) -> None:
         self._world = world
         self.server = node
         self._received: list[bytes] = []
-        super().__init__(f"127.0.0.1:{node.id}", self._shake_hands())
-
-    def _shake_hands(self, reads_from: int = 0) -> list[Any]:
-        node = self.server
         self._protocol = node.server.accept(Accepted("ipv4:127.0.0.1:1", is_local=True))
-        hello = frames.Hello(frames.PROTOCOL, reads_from=reads_from)
-        with socket.socket() as unconnected:
-            transport = Mock(write=self._received.append, is_closing=lambda: False)
-            transport.get_extra_info = {"socket": unconnected}.get
-            node.run(self._protocol.connection_made, transport)
-            node.run(self._protocol.data_received, greeting(hello))
-        return frames.decode_server_frames(self._received.pop()[4:])
-
-    def _write(self, data: bytes) -> None:
-        self.server.run(self._protocol.data_received, data)
-
-    def _hang_up(self) -> None:
-        self.server.run(self._protocol.connection_lost, None)
+        socket = Mock(write=self._received.append, is_closing=lambda: False)
+        node.run(self._protocol.connection_made, socket)
+        node.run(self._protocol.data_received, greeting())
+        super().__init__(
+            f"127.0.0.1:{node.id}", frames.decode_server_frames(self._received.pop()[4:])
+        )
 
     def submit(self, frame: Any, ticket: Any) -> None:
         if ticket is not None:
@@ -79,7 +61,7 @@ class Stream(BaseStream):
         if moment is Moment.UNSENT:
             fault()
         if self._waiting:
-            self._write(self.next_message())
+            self.server.run(self._protocol.data_received, self.next_message())
         if moment is Moment.PROCESSED:
             self._world.cluster.wait(0)
         if moment in (Moment.RECEIVED, Moment.PROCESSED):
@@ -91,33 +73,7 @@ class Stream(BaseStream):
 
     def end(self, reason: str) -> None:
         super().end(reason)
-        self._hang_up()
-
-
-class ReadStream(Stream):
-    """A stream whose socket the node has handed to a reader."""
-
-    def _shake_hands(self, reads_from: int = 0) -> list[Any]:
-        (welcome,) = super()._shake_hands(self.server.id)
-        super()._hang_up()
-        self._reader = self.server.database.readers.owner_of(welcome.handover.stream).process
-        self._reader.step()
-        self._socket = self._reader.sockets.pop(welcome.handover.ticket)
-        self._socket.on_close = partial(self._received.append, b"")
-        self._socket.responses.resume(self._received.append)
-        return [welcome, *frames.decode_server_frames(self._received.pop()[4:])]
-
-    def _write(self, data: bytes) -> None:
-        self.server.inputs.append(partial(self._reader.receive, self._socket, data))
-
-    def _hang_up(self) -> None:
-        self.server.inputs.append(partial(self._reader.hang_up, self._socket))
-
-    def receive(self, data: bytes) -> None:
-        if data:
-            super().receive(data)
-        elif not self.closed:
-            self.end("the reader has closed the connection")
+        self.server.run(self._protocol.connection_lost, None)
 
 
 class Client(BaseCluster):
@@ -128,7 +84,6 @@ class Client(BaseCluster):
     def __init__(self, world: World, address: ConnInfo) -> None:
         super().__init__(address)
         self._world = world
-        self.uses_read_streams = world.uses_read_streams()
         self.state.clock = world.now
         self.state.session.random_bits = world.random_bits
 
@@ -139,13 +94,10 @@ class Client(BaseCluster):
                 self.unreachable(step.node)
             else:
                 self.add_stream(Stream(self._world, node))
-        stream = self.stream_for(step)
-        if stream is None:
-            lost = stream_lost(step.node)
-            return self.finished_ticket(lost) if step.is_sent_ahead else lost
+        stream = self.streams.get(step.node)
+        if stream is None or step.serial not in (0, stream.serial):
+            return stream_lost(step.node)
         step.serial = stream.serial
-        if step.is_sent_ahead:
-            return self.send(Send(step.node, step.frame, step.serial))
         first = Wait(None, step.frame, step.node, step.serial, step.deadline)
         for wait in (first, *step.pipelined):
             wait.ticket = ThreadTicket()
@@ -154,14 +106,6 @@ class Client(BaseCluster):
             else:
                 stream.submit(wait.frame, wait.ticket)
         return self.wait(first)
-
-    def open_read_stream(self, main: Stream, deadline: float) -> bool:
-        self.begin_handover(main)
-        if not self.uses_read_streams or main.server in self._world.isolated:
-            return False
-        if unused := self.add_read_stream(main, ReadStream(self._world, main.server)):
-            unused.end("the stream was replaced")
-        return True
 
     def wait(self, step: Wait) -> Any:
         self._world.until(lambda: step.ticket.done() or self._world.now() >= step.deadline)
@@ -189,8 +133,6 @@ class World:
         self.sent: list[Any] = []
         """The leader's requests since the last call of `plan`, except for rollbacks."""
         self.faults: dict[int, tuple[Moment, Callable[[], object]]] = {}
-        self.uses_read_streams: Callable[[], bool] = lambda: True
-        """Returns whether a new client can open read streams. Some proxies prevent that."""
         self._clients: list[Client] = []
 
     def now(self) -> float:
@@ -206,8 +148,6 @@ class World:
 
     def connect(self, kind: Any = blocking.Connection, **options: Any) -> Any:
         self._clients.append(client := Client(self, blocking.parse(URL)))
-        if self.leader not in self.isolated:  # Only a query's first attempt uses a read stream.
-            client.add_stream(Stream(self, self.leader))
         with patch.multiple(blocking, shared_cluster=lambda _: client, connected=lambda _: client):
             return kind(URL, **options)
 
@@ -220,13 +160,13 @@ class World:
         self.faults = faults
 
     def next_fault(self, frame: Any) -> tuple[Moment | None, Any]:
-        if isinstance(frame, _UNCOUNTED):
+        if isinstance(frame, frames.Rollback | frames.Release | frames.OpenWriteSession):
             return None, None
         self.sent.append(frame)
         return self.faults.pop(len(self.sent) - 1, (None, None))
 
     def _streams(self) -> list[Stream]:
-        return [stream for client in self._clients for stream in client.all_streams()]
+        return [stream for client in self._clients for stream in client.streams.values()]
 
     def wait(self, milliseconds: float) -> None:
         self.cluster.wait(milliseconds)
@@ -252,18 +192,6 @@ class World:
     def disconnect(self) -> None:
         for stream in self._streams():
             stream.end("the connection was reset")
-
-    def reset_read_streams(self) -> None:
-        for stream in self._streams():
-            if isinstance(stream, ReadStream):
-                stream.end("the connection was reset")
-
-    def crash_readers(self) -> None:
-        leader = self.leader
-        for handle in list(leader.database.readers.readers):
-            assert isinstance(handle.process, ReaderProcess)
-            leader.run(partial(handle.process.exit, crashed=True))
-        leader.run(leader.database.flush)
 
     def transfer(self) -> None:
         """Begin a transfer that waits for no transaction."""
@@ -296,7 +224,6 @@ def virtual_cluster(directory: Path, world: World | None = None) -> Iterator[Wor
         for replacement in (
             world.clock.installed_in_raftsql(),
             patch("raftsql_driver.network.cluster.monotonic", world.now),
-            patch("raftsql_driver.network.protocol.QUERIES_BEFORE_HANDOVER", 0),
             patch("raftsql.session.forwarding.Forwarder.forward", lambda *_: False),
             patch.object(EventLoop, "time", lambda _: world.now()),
             patch.object(Node, "receive", receive),

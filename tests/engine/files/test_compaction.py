@@ -83,7 +83,7 @@ def test_compacted_entries_survive_power_loss(node: Node, tmp_path: Path, seed: 
         if rng.random() < 0.4:
             held.append(readers.open_read_view())
         if held and rng.random() < 0.3:
-            readers.close_view(held.pop(rng.randrange(len(held))))
+            held.pop(rng.randrange(len(held))).close()
         compacted = node.compactor.compact()
         assert compacted == Position(index=node.applied, term=1)
         if rng.random() < 0.5:
@@ -110,7 +110,7 @@ def test_open_read_view_does_not_block_writes_or_compaction(node: Node) -> None:
     assert compacted.index == 110
     assert wal_pages_left(node) > 0
     assert view.position.index == 10
-    readers.close_view(view)
+    view.close()
     node.compactor.compact()
     assert wal_pages_left(node) == 0
     readers.close()
@@ -144,7 +144,7 @@ def test_wal_restart_yields_to_read_view_and_open_transaction(node: Node) -> Non
     node.compactor.compact()
     assert not node.compactor.restart_wal()
     node.apply(10)
-    readers.close_view(view)
+    view.close()
     node.writer.execute("BEGIN IMMEDIATE")
     assert not node.compactor.restart_wal()
     node.writer.execute("COMMIT")

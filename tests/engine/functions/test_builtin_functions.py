@@ -9,7 +9,7 @@ from itertools import chain, product
 import apsw
 import pytest
 
-from raftsql.engine.queries.reader import ReadConnection
+from raftsql.engine.queries.reader import Reader
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.sql.allowlist import REJECTED_FUNCTIONS
 from raftsql.sql.commands import ZERO_COUNTERS
@@ -27,8 +27,8 @@ nondeterministic function.
 
 
 @pytest.fixture
-def reader(harness: Harness) -> Iterator[ReadConnection]:
-    with closing(ReadConnection(harness.path)) as opened:
+def reader(harness: Harness) -> Iterator[Reader]:
+    with closing(Reader(harness.path)) as opened:
         yield opened
 
 
@@ -40,7 +40,7 @@ def stock() -> Iterator[apsw.Connection]:
 
 @pytest.fixture(params=ConnectionKind, ids=lambda kind: kind.value)
 def connection(
-    request: pytest.FixtureRequest, harness: Harness, reader: ReadConnection
+    request: pytest.FixtureRequest, harness: Harness, reader: Reader
 ) -> Iterator[apsw.Connection]:
     """Yield each kind of connection that a node opens, without the restrictions on client
     statements.

@@ -18,7 +18,7 @@ import pytest
 
 from raftsql.engine.functions import registry
 from raftsql.engine.functions.registry import Functions, add_functions
-from raftsql.engine.queries.reader import NO_COUNTERS, PageLimits, ReadCancelled, ReadConnection
+from raftsql.engine.queries.reader import NO_COUNTERS, PageLimits, ReadCancelled, Reader
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.sql.allowlist import (
     ADDED_AGGREGATES,
@@ -312,7 +312,7 @@ def test_timeout_is_checked_before_each_call_in_write(harness: Harness) -> None:
 
 def test_deadline_is_checked_between_searches(tmp_path: Path) -> None:
     open_connection(tmp_path / "a.db", ConnectionKind.WRITER).close()
-    reader = ReadConnection(tmp_path / "a.db")
+    reader = Reader(tmp_path / "a.db")
     with pytest.raises(ReadCancelled):
         reader.first("SELECT ?1 REGEXP ?1", ["a"], NO_COUNTERS, PageLimits(expired=lambda: True))
     reader.close()

@@ -22,7 +22,8 @@ from hypothesis import strategies as st
 
 from raftsql.engine.functions import vectors
 from raftsql.engine.functions.registry import FunctionHost, add_functions
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.inline_reader import InlineReader
+from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.sqlite import fingerprint
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import QUERY_FUNCTIONS
@@ -31,7 +32,6 @@ from raftsql.sql.commands import Done, ErrorCode, Failed
 from tests.engine.sqlite.test_authorizer import HIDING_PLACES
 from tests.engine.transactions.test_transaction import ON, Pair
 from tests.support.engine import Harness
-from tests.support.readers import Readers
 
 DISTANCE = "vec_distance_l2('[0]', '[1]')"
 
@@ -56,10 +56,10 @@ def connection() -> Iterator[apsw.Connection]:
 
 
 @pytest.fixture
-def reader() -> Iterator[apsw.Connection]:
-    """A connection with the functions of a reader."""
+def worker() -> Iterator[apsw.Connection]:
+    """A connection with the functions of a read worker."""
     with closing(apsw.Connection(":memory:")) as opened:
-        FunctionHost(in_reader=True).install(opened)
+        FunctionHost(in_worker=True).install(opened)
         yield opened
 
 
@@ -92,8 +92,8 @@ def test_function_result(connection: apsw.Connection, expression: str, expected:
 
 
 @pytest.mark.parametrize(("name", "count"), vectors.FORWARDED_FUNCTIONS.items())
-def test_forwarded_function_agrees_with_reader(
-    connection: apsw.Connection, reader: apsw.Connection, name: str, count: int
+def test_forwarded_function_agrees_with_worker(
+    connection: apsw.Connection, worker: apsw.Connection, name: str, count: int
 ) -> None:
     def outcome(connection: apsw.Connection, sql: str) -> Any:
         try:
@@ -104,21 +104,22 @@ def test_forwarded_function_agrees_with_reader(
     values = ("'[1, 2]'", "json('[3, 4]')", "vec_f32('[5, 6]')", "'[x'", "x'00'", "NULL", "0", "1")
     for arguments in product(values, repeat=count):
         sql = f"SELECT {name}({', '.join(arguments)})"
-        assert outcome(connection, sql) == outcome(reader, sql), sql
+        assert outcome(connection, sql) == outcome(worker, sql), sql
 
 
-def test_reader_has_same_function_names(
-    connection: apsw.Connection, reader: apsw.Connection
+def test_worker_has_same_function_names(
+    connection: apsw.Connection, worker: apsw.Connection
 ) -> None:
     sql = "SELECT name FROM pragma_function_list"
-    assert set(connection.execute(sql)) == set(reader.execute(sql))
+    assert set(connection.execute(sql)) == set(worker.execute(sql))
 
 
-def test_only_reader_runs_typed_vector_functions(pair: Pair, reader: apsw.Connection) -> None:
+def test_only_worker_runs_typed_vector_functions(pair: Pair, worker: apsw.Connection) -> None:
     sql = "SELECT vec_distance_hamming(vec_bit(x'0f'), vec_quantize_binary('[1,1,1,1,1,1,0,0]'))"
-    assert reader.execute(sql).get == 2
-    with closing(Readers(pair.leader.path)) as readers:
-        assert isinstance(readers.read(sql), Page)
+    assert worker.execute(sql).get == 2
+    with closing(InlineReader(pair.leader.path, lambda: 0.0)) as inline:
+        inline.pin_schema()
+        assert inline.try_read(sql, (), NO_COUNTERS, None, 1) is None
     transaction = pair.leader.machine.begin_transaction(ON)
     pair.run(transaction, "INSERT INTO u VALUES (1)")
     assert "outside a write transaction" in pair.run(transaction, sql).message
@@ -234,12 +235,12 @@ def test_hybrid_query_flushes_full_text_on_every_replica(pair: Pair) -> None:
     pair.commit(transaction)
 
 
-def test_virtual_tables_and_extension_loading_are_unavailable(reader: apsw.Connection) -> None:
+def test_virtual_tables_and_extension_loading_are_unavailable(worker: apsw.Connection) -> None:
     for sql in ("CREATE VIRTUAL TABLE v USING vec0(e float[2])", "SELECT * FROM vec_each('[1]')"):
         assert statement_info(sql, Mode.STRICT).message
         with pytest.raises(apsw.SQLError):
-            reader.execute(sql)
-    assert not reader.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, -1)
+            worker.execute(sql)
+    assert not worker.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, -1)
 
 
 def test_fingerprint_covers_sqlite_vec(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -253,7 +254,7 @@ def test_numpy_is_not_imported() -> None:
     program = (
         "import sys, apsw, raftsql_driver.sql.conversion as c;"
         "import raftsql.engine.functions.registry as f;"
-        "f.FunctionHost(in_reader=True).install(apsw.Connection(''));"
+        "f.FunctionHost(in_worker=True).install(apsw.Connection(''));"
         "c.parameters('', [bytearray(4)]);"
         "assert 'numpy' not in sys.modules"
     )

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import tracemalloc
 from contextlib import closing
+from pathlib import Path
 
 import apsw
 import msgspec
@@ -16,12 +17,11 @@ from raftsql.engine.queries.reader import (
     ReadCancelled,
     query_failure,
 )
-from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE
-from raftsql.replica.reads.readers import Readers as NodeReaders
+from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, open_writer
 from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
 from tests.support.engine import Harness
-from tests.support.readers import Readers
+from tests.support.readers import Readers, with_schema
 
 
 def open_cursor(count: int, blob: int = 10) -> LocalCursor:
@@ -100,12 +100,13 @@ def test_query_errors_are_returned(error: Exception) -> None:
 
 
 @pytest.mark.slow
-def test_long_queries_are_not_cached(harness: Harness) -> None:
+def test_long_queries_are_not_cached(tmp_path: Path) -> None:
     """An application that inlines values, as in `id IN (1, 2, ...)`, never repeats a query.
 
     Caching such queries would only waste memory.
     """
-    readers = Readers(harness.path)
+    open_writer(tmp_path / "database")[0].close()
+    readers = Readers(tmp_path / "database")
     long = "x" * 250_000
     tracemalloc.start()
     try:
@@ -120,8 +121,9 @@ def test_long_queries_are_not_cached(harness: Harness) -> None:
     assert held_bytes < 10 * len(long)
 
 
-def test_pragma_works_after_cache_eviction(harness: Harness) -> None:
-    readers = Readers(harness.path)
+def test_pragma_works_after_cache_eviction(tmp_path: Path) -> None:
+    open_writer(tmp_path / "database")[0].close()
+    readers = Readers(tmp_path / "database")
     for number in range(2 * QUERY_CACHE_SIZE):
         assert isinstance(readers.read(f"SELECT {number}"), Page)
         assert isinstance(readers.read("PRAGMA journal_mode"), Page)
@@ -149,7 +151,7 @@ def test_explain_and_pragma_see_latest_schema(harness: Harness, change: str, sql
 def test_query_that_is_invalid_in_previous_schema_succeeds(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     with closing(Readers(harness.path)) as readers:
-        readers.read("SELECT count(*) FROM t")
+        readers.read("SELECT count(*) FROM t, json_each('[]')")  # This query needs a worker.
         harness.script("DROP TABLE t", "CREATE VIRTUAL TABLE t USING fts5(a)")
         assert isinstance(readers.read("SELECT * FROM t('word')"), Page)
 
@@ -231,7 +233,11 @@ def test_readers_use_latest_analyze_statistics(harness: Harness) -> None:
 def test_internal_job_returns_error_for_broken_view(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     harness.sql("CREATE VIEW v AS SELECT absent FROM t")
-    with closing(NodeReaders(harness.path)) as readers:
-        failed = readers.run_internal(lambda each: each.execute("SELECT * FROM v").fetchall())
+    readers = Readers(harness.path)
+    failed = with_schema(
+        readers.inline.run_internal,
+        lambda connection: connection.execute("SELECT * FROM v").fetchall(),
+    )
+    readers.close()
     assert isinstance(failed, Failed)
     assert "no such column: absent" in failed.message

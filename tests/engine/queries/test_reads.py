@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +16,15 @@ from raftsql.engine.queries.reader import (
     FatalReadError,
     Page,
     PageLimits,
-    ReadConnection,
+    Reader,
     ServerCursor,
 )
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.raft.messages import Position
-from raftsql.reader.views import MAX_CURSORS
-from raftsql.replica.reads import protocol
+from raftsql.replica.reads import worker_pool
+from raftsql.replica.reads.worker_pool import MAX_CURSORS
 from raftsql.replica.requests import Read
 from raftsql.sql.allowlist import GET_PRAGMAS
 from raftsql.sql.commands import (
@@ -58,8 +57,11 @@ def writer(path: Path) -> apsw.Connection:
 
 
 @pytest.fixture
-def readers(path: Path, writer: apsw.Connection) -> Iterator[Readers]:
-    readers = Readers(path, max_held=2)
+def readers(
+    path: Path, writer: apsw.Connection, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Readers]:
+    monkeypatch.setattr(worker_pool, "MAX_HELD", 2)
+    readers = Readers(path)
     yield readers
     readers.close()
     assert readers.holds == 0
@@ -109,7 +111,7 @@ def test_empty_virtual_table_result_has_columns(readers: Readers) -> None:
         view = readers.open_read_view()
         assert rows(readers.read("SELECT key FROM json_each('[]')", view=view)) == []
         assert rows(readers.read("SELECT * FROM pragma_table_info('missing')", view=view)) == []
-        readers.close_view(view)
+        view.close()
 
 
 def test_columns_follow_schema_change(readers: Readers, writer: apsw.Connection) -> None:
@@ -181,12 +183,10 @@ def test_page_is_limited_in_bytes_but_has_at_least_one_row(readers: Readers) -> 
 def test_cursor_limit_leaves_room_for_short_reads(readers: Readers) -> None:
     held = [remaining_cursor(readers.read(MANY, [100], page_rows=SMALL)) for _ in range(2)]
     waiting = Outcome()
-    readers.start(Read(MANY, [100], waiting, page_rows=SMALL))
-    readers.run_jobs()
+    readers.pool.submit(Read(MANY, [100], waiting, page_rows=SMALL))
     assert waiting.value is None
     assert rows(readers.read("SELECT 1")) == [[1]]
     held[0].close()
-    readers.run_jobs()
     assert page(waiting.get()).more is not None
 
 
@@ -276,23 +276,11 @@ def test_unqualified_system_tables_appear_empty(readers: Readers) -> None:
         assert page(readers.read(f"PRAGMA table_info({name})")).length > 0
 
 
-@pytest.mark.parametrize("template", ["{}", "{};", "{} -- comment", " {}", "; {}", "SELECT 1; {}"])
-@pytest.mark.parametrize("in_transaction", [False, True])
-def test_denies_position_table_although_its_query_is_cached(
-    readers: Readers, template: str, in_transaction: bool
-) -> None:
-    """SQLite doesn't authorize a cached statement again, and each read view runs this query."""
-    for _ in range(3):
-        assert rows(readers.read("SELECT 1")) == [[1]]
-        (connection,) = (spare.connection for spare in readers.connections._spare)
-        cached = [entry["query"] for entry in connection.cache_stats(True)["entries"]]
-        assert system_tables.POSITION_SQL in cached
-        view = readers.open_read_view() if in_transaction else None
-        result = readers.read(template.format(system_tables.POSITION_SQL), view=view)
-        assert isinstance(result, Failed)
-        assert result.code & 0xFF == apsw.SQLITE_AUTH
-        if view is not None:
-            readers.close_view(view)
+def test_denies_qualified_system_tables(readers: Readers) -> None:
+    readers.open_read_view().close()
+    result = readers.read(system_tables.POSITION_SQL)
+    assert isinstance(result, Failed)
+    assert result.code & 0xFF == apsw.SQLITE_AUTH
 
 
 @pytest.mark.parametrize(
@@ -365,7 +353,7 @@ def test_read_view_is_stable_across_statements(readers: Readers, writer: apsw.Co
     assert isinstance(readers.read("COMMIT", view=view), Failed)
     assert rows(readers.read("SELECT count(*) FROM t", view=view)) == [[2]]
     assert readers.holds == 1
-    readers.close_view(view)
+    view.close()
     with pytest.raises(Rejected):
         readers.read("SELECT 1", view=view)
     assert readers.open_read_view().position.index == 8
@@ -383,7 +371,7 @@ def test_read_view_limits_cursors_and_closes_them(readers: Readers) -> None:
     with pytest.raises(Rejected):
         readers.next_page(cursors[0])
     assert rows(readers.read("SELECT 1", view=view)) == [[1]]
-    readers.close_view(view)
+    view.close()
     with pytest.raises(Rejected):
         readers.next_page(cursors[1])
 
@@ -393,7 +381,7 @@ def test_finished_read_view_stays_open_until_cursors_close(readers: Readers) -> 
     one, other = (
         remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view)) for _ in range(2)
     )
-    readers.finish_view(view)
+    view.finish()
     last = readers.next_page(one)
     while page(last).more is not None:
         last = readers.next_page(remaining_cursor(last))
@@ -408,18 +396,31 @@ def test_finished_read_view_stays_open_until_cursors_close(readers: Readers) -> 
 def test_finished_read_view_without_cursors_closes_immediately(readers: Readers) -> None:
     view = readers.open_read_view()
     readers.read("SELECT 1", view=view)
-    readers.finish_view(view)
+    view.finish()
     assert readers.holds == 0
 
 
 def test_finished_read_view_can_be_closed_with_open_cursors(readers: Readers) -> None:
     view = readers.open_read_view()
     more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view))
-    readers.finish_view(view)
-    readers.close_view(view)
+    view.finish()
+    view.close()
     assert readers.holds == 0
     with pytest.raises(Rejected):
         readers.next_page(more)
+
+
+def test_closing_readers_closes_cursors_and_read_views(path: Path, writer: apsw.Connection) -> None:
+    readers = Readers(path)
+    more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL))
+    view = readers.open_read_view()
+    readers.close()
+    with pytest.raises(Rejected):
+        readers.next_page(more)
+    with pytest.raises(Rejected):
+        readers.read("SELECT 1", view=view)
+    with pytest.raises(Rejected):
+        readers.read("SELECT 1")
 
 
 def test_corrupted_file_raises_fatal_error(
@@ -431,30 +432,35 @@ def test_corrupted_file_raises_fatal_error(
     data = bytearray(path.read_bytes())
     data[4096 : 4096 + 64] = b"\xff" * 64
     corrupted.write_bytes(data)
-    with closing(Readers(corrupted)) as readers, pytest.raises(Rejected):
+    readers = Readers(corrupted)
+    with pytest.raises(FatalReadError) as raised:
         readers.read("SELECT * FROM t")
-    assert protocol.Corrupted(str(corrupted)) in readers.sent
-    with closing(ReadConnection(corrupted)) as connection, pytest.raises(FatalReadError) as raised:
-        connection.first("SELECT * FROM t", None, ConnectionCounters(), PageLimits())
     reason = raised.value.reason(corrupted)
     assert isinstance(reason, DatabaseCorrupted)
     assert f"{corrupted}: a page does not match its checksum" in str(reason)
+    readers.close()
     with pytest.raises(Rejected, match="cannot read the database"):
         Readers(tmp_path / "missing").read("SELECT 1")
 
 
-def test_explain_is_not_cached_across_schema_changes(
-    readers: Readers, writer: apsw.Connection
-) -> None:
+def test_explain_is_not_cached_across_schema_changes(tmp_path: Path) -> None:
     """SQLite crashes if it runs a prepared EXPLAIN after a schema change."""
+    path = tmp_path / "d.db"
+    writer = apsw.Connection(str(path))
+    writer.pragma("journal_mode", "wal")
+    writer.execute("CREATE TABLE t (a, b)")
+    readers = Readers(path)
     for turn in range(30):
         assert isinstance(readers.read("EXPLAIN INSERT INTO t(a, b) VALUES (1, 2)"), Page)
         assert isinstance(readers.read("/* c */ explain DELETE FROM t"), Page)
         writer.execute(f"CREATE TABLE t{turn} (a, b); CREATE INDEX i{turn} ON t{turn} (a)")
         writer.execute("DROP TABLE t; CREATE TABLE t (a, b, c DEFAULT 'z')")
-    (reader,) = readers.connections._spare
+    writer.close()
+    (worker,) = readers.pool._idle
+    reader = worker.query_worker._spare[False].reader
     hits = reader.connection.cache_stats(True)["entries"]
     assert not [one for one in hits if one["query"].lstrip("/* c").lower().startswith("explain")]
+    readers.close()
 
 
 @pytest.mark.parametrize(
@@ -472,7 +478,7 @@ def test_parameter_selects_index(
 def test_query_that_is_planned_for_its_parameters_runs_once(
     path: Path, writer: apsw.Connection
 ) -> None:
-    reader = ReadConnection(path)
+    reader = Reader(path)
     calls: list[int] = []
     reader.connection.create_scalar_function("called", lambda: calls.append(1), 0)
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.functions.seeded_random import SeededRandom
-from raftsql.engine.queries.reader import ReadConnection
+from raftsql.engine.queries.reader import Reader
 from raftsql.engine.sqlite import connection, fingerprint, system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection, open_writer
 from raftsql.engine.sqlite.fingerprint import fingerprint as compute_fingerprint
@@ -100,7 +100,7 @@ def test_reader_cannot_write_or_read_system_tables(tmp_path: Path) -> None:
     connection.execute("CREATE TABLE t(a)")
     with authorizer.disabled():
         system_tables.create(connection)
-    reader = ReadConnection(tmp_path / "a.db").connection
+    reader = Reader(tmp_path / "a.db").connection
     hidden = "SELECT * FROM main.sqlite_raftsql_facts"
     for sql in ("INSERT INTO t VALUES (1)", "PRAGMA query_only = OFF", "ATTACH 'x' AS y", hidden):
         with pytest.raises((apsw.Error, ValueError), match=r"not a query|authorized|prohibited"):

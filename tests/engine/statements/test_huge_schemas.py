@@ -12,6 +12,8 @@ import pytest
 from raftsql.backup.files import find_file_corruption
 from raftsql.engine import changes
 from raftsql.engine.files.checksum import checksum_file
+from raftsql.engine.queries.inline_reader import InlineReader
+from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.sqlite import definitions
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements import interrupt, kept_memory, schema_rules, schema_state
@@ -438,3 +440,44 @@ def test_vocabulary_allows_views_with_similar_names(harness: Harness) -> None:
         "CREATE VIEW instance AS SELECT 1",
     )
     assert isinstance(result, Done)
+
+
+@pytest.mark.parametrize(
+    ("columns", "indexes", "runs_inline"),
+    [
+        (", UNIQUE (a)" * 20, ["(a)"] * 20, True),
+        (", UNIQUE (a)" * 200, [], False),
+        (f", {'b' * 9_000}", [], False),
+        ("", ["(a)"] * 130, False),
+        ("", [f"(a) WHERE a{' OR a' * 500}"], False),
+    ],
+    ids=["small", "many constraints", "long name", "many indexes", "long condition"],
+)
+def test_event_loop_does_not_plan_query_of_large_table(
+    harness: Harness, columns: str, indexes: list[str], runs_inline: bool
+) -> None:
+    created = [f"CREATE INDEX i{number} ON t{each}" for number, each in enumerate(indexes)]
+    assert isinstance(harness.script(f"CREATE TABLE T(a{columns})", *created), Done)
+    reader = InlineReader(harness.path, lambda: 0.0)
+    reader.pin_schema()
+    result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
+    reader.close()
+    assert (result is not None) is runs_inline
+
+
+def test_event_loop_does_not_analyze_large_schema(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    reader = InlineReader(harness.path, lambda: 0.0)
+
+    def runs_inline() -> bool:
+        reader.pin_schema()
+        result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
+        reader.end_transaction()
+        return result is not None
+
+    assert runs_inline()
+    harness.sql(f"CREATE TABLE large(/*{'x' * 600_000}*/ a)")
+    assert not runs_inline()
+    harness.sql("DROP TABLE large")
+    assert runs_inline()
+    reader.close()

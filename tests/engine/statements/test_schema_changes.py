@@ -6,6 +6,7 @@ caches prepared statements. Each cache must notice when a table changes.
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,11 +17,11 @@ import msgspec
 import pytest
 
 from raftsql.engine.queries.reader import Page, ServerCursor
-from raftsql.reader.jobs import View
+from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.support.engine import Harness, execute
-from tests.support.readers import Outcome, Readers
+from tests.support.readers import Outcome, Readers, with_schema
 
 TABLES = ("a", "b")
 COLUMNS = ("p", "q", "r")
@@ -83,7 +84,7 @@ class Comparison:
         self.harness = Harness(directory / "a.db")
         self.readers = Readers(self.harness.path)
         self.plain = sqlite3.connect(":memory:", isolation_level=None)
-        self.read_views: list[tuple[View, dict[str, Result]]] = []
+        self.read_views: list[tuple[ReadView, dict[str, Result]]] = []
         self.cursors: list[tuple[ServerCursor, list[list[Any]]]] = []
         self.compared = 0
 
@@ -108,13 +109,14 @@ class Comparison:
         self.check(sql, read_result(self.readers.read(sql)), self.expected(sql))
 
     def read_together(self) -> None:
-        """Run queries without a rest between them, so that they share a connection."""
-        queries = [(random_query(self.rng), Outcome()) for _ in range(3)]
-        for sql, outcome in queries:
-            self.readers.start(Read(sql, None, outcome))
-        self.readers.run_jobs()
-        for sql, outcome in queries:
-            self.check(sql, read_result(outcome.get()), self.expected(sql))
+        queries = [random_query(self.rng) for _ in range(3)]
+        pages = with_schema(
+            self.readers.inline.read_inline,
+            [Read(sql, None, Outcome()) for sql in queries],
+            math.inf,
+        )
+        for sql, page in zip(queries, pages, strict=True):
+            self.check(sql, read_result(page or self.readers.read(sql)), self.expected(sql))
 
     def open_read_view(self) -> None:
         """Open a read view, and record the expected results for later reads."""
@@ -133,7 +135,7 @@ class Comparison:
     def close_read_view(self) -> None:
         if self.read_views:
             read_view, _ = self.read_views.pop(0)
-            self.readers.close_view(read_view)
+            read_view.close()
 
     def read_first_page(self) -> None:
         sql = random_query(self.rng)

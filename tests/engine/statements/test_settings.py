@@ -10,12 +10,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.read_worker import CloseView, Query, QueryWorker, Rows
+from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.statements.like import LIKE_IS_STORED
-from raftsql.replica.requests import Read
-from raftsql.sql.commands import Done, Failed, Settings, StatementOptions
+from raftsql.sql.commands import Done, Failed, Settings
 from tests.support.engine import Harness, dump, execute
-from tests.support.readers import Outcome, Readers
 
 DEFAULT = Settings.FOREIGN_KEYS
 SENSITIVE = DEFAULT | Settings.CASE_SENSITIVE_LIKE
@@ -34,10 +33,12 @@ def leader(harness: Harness, tmp_path: Path) -> Iterator[Harness]:
     assert dump(follower.path) == dump(harness.path)
 
 
-def query(readers: Readers, sql: str, *, case_sensitive: bool) -> Any:
-    options = StatementOptions(settings=SENSITIVE if case_sensitive else DEFAULT)
-    page = readers.run(Read(sql, None, Outcome(), options))
-    return msgspec.msgpack.decode(page.rows) if isinstance(page, Page) else page
+def query(worker: QueryWorker, sql: str, *, case_sensitive: bool) -> Any:
+    response = worker.handle(Query(1, sql, None, NO_COUNTERS, None, 10, True, case_sensitive))
+    worker.handle(CloseView(1))
+    assert response is not None
+    outcome = response.outcome
+    return msgspec.msgpack.decode(outcome.rows) if isinstance(outcome, Rows) else outcome
 
 
 def test_case_sensitive_like_applies_only_to_its_command(leader: Harness) -> None:
@@ -90,15 +91,15 @@ def test_case_sensitive_like_keeps_guard_against_cascading_drop(leader: Harness)
 def test_case_sensitive_like_is_rejected_with_stored_like(leader: Harness, definition: str) -> None:
     leader.sql("CREATE TABLE t(a)")
     select = "SELECT count(*) FROM t WHERE a LIKE 'x%'"
-    with closing(Readers(leader.path)) as readers:
-        assert query(readers, select, case_sensitive=True) == [[0]]
+    with closing(QueryWorker(leader.path, lambda: False)) as worker:
+        assert query(worker, select, case_sensitive=True) == [[0]]
         assert isinstance(leader.sql(definition, settings=SENSITIVE), Failed)
         assert isinstance(leader.sql(definition), Done)
         assert leader.sql("INSERT INTO t(a) VALUES ('X')", settings=SENSITIVE) == LIKE_IS_STORED
-        assert query(readers, select, case_sensitive=True) == LIKE_IS_STORED
-        assert query(readers, select, case_sensitive=False) == [[0]]
-    with closing(Readers(leader.path)) as readers:
-        assert query(readers, select, case_sensitive=True) == LIKE_IS_STORED
+        assert query(worker, select, case_sensitive=True) == LIKE_IS_STORED
+        assert query(worker, select, case_sensitive=False) == [[0]]
+    with closing(QueryWorker(leader.path, lambda: False)) as worker:
+        assert query(worker, select, case_sensitive=True) == LIKE_IS_STORED
 
 
 def test_name_like_is_not_a_stored_like(leader: Harness) -> None:
@@ -106,10 +107,10 @@ def test_name_like_is_not_a_stored_like(leader: Harness) -> None:
     assert isinstance(leader.sql('INSERT INTO "like" VALUES (1)', settings=SENSITIVE), Done)
 
 
-def test_reader_serves_both_like_settings(leader: Harness) -> None:
+def test_worker_serves_both_like_settings(leader: Harness) -> None:
     leader.sql("CREATE VIEW v AS SELECT 'a' LIKE 'A'")
-    with closing(Readers(leader.path)) as readers:
-        results = [query(readers, "SELECT * FROM v", case_sensitive=on) for on in (True, False) * 2]
+    with closing(QueryWorker(leader.path, lambda: False)) as worker:
+        results = [query(worker, "SELECT * FROM v", case_sensitive=on) for on in (True, False) * 2]
     assert results == [[[0]], [[1]]] * 2
 
 

@@ -99,7 +99,7 @@ class ReadingClient:
 
     def refresh(self) -> None:
         """Replace the read view with a new one."""
-        self.readers.close_view(self.view)
+        self.view.close()
         self.view = self.readers.open_read_view()
 
     def entries(self) -> list[Entry]:

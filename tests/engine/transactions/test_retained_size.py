@@ -27,10 +27,9 @@ def test_all_parameters_count_toward_limit_of_read_set(
     monkeypatch: pytest.MonkeyPatch, parameters: Parameters
 ) -> None:
     monkeypatch.setattr(read_set, "MAX_RECORDED_BYTES", 1_000)
-    reads, result = read_set.ReadSet(), Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, "error")
-    reads.add("SELECT ?", [0.5], result)
-    reads.add("SELECT ?", parameters, result)
-    assert [read.is_comparable for read in reads] == [True, False]
+    reads, result = read_set.ReadSet(set()), Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, "error")
+    assert reads.add("SELECT ?", [0.5], result) is not None
+    assert reads.add("SELECT ?", parameters, result) is None
 
 
 @pytest.mark.parametrize(("rows", "keeps_lock"), [(1, False), (50, True)])

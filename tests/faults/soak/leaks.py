@@ -57,9 +57,4 @@ def latency() -> None:
     _before_apply(lambda count: time.sleep(count * ADDED_SECONDS_PER_BATCH))
 
 
-def readers() -> None:
-    """Leak memory and file descriptors in the readers."""
-    patch("raftsql.replica.reads.fork_server.MODULE", "tests.faults.soak.leaky_reader").start()
-
-
-LEAKS: Final = {leak.__name__: leak for leak in (memory, handles, disk, latency, readers)}
+LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk, "latency": latency}

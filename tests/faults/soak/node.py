@@ -21,7 +21,7 @@ CONSTANTS: Final = {
     "raftsql.replica.checkpoints.rules.MAX_WAL_BYTES": 2 << 20,
     "raftsql.replica.checkpoints.rules.MAX_WAL_FILE_BYTES": 6 << 20,
     "raftsql.replica.maintenance.EXPIRY_INTERVAL_MS": 5_000,
-    "raftsql.replica.reads.supervisor.IDLE_MS": 3_000,
+    "raftsql.replica.reads.worker_pool.IDLE_MS": 3_000,
     "raftsql.storage.journal.SEGMENT_BYTES": 1 << 20,
 }
 """The values that have no setting. Every cycle must be short, or it would look like growth."""

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftsql_common.routing import DIRECTORY, MAIN
 from tests.faults.soak.cluster import DATABASES, SECOND, SoakCluster
 from tests.faults.soak.jobs import COMPACTION
-from tests.support.usage import cpu_seconds, descriptors, family, fork_servers, resident_mb
+from tests.support.usage import cpu_seconds, resident_mb
 
 MB: Final = 1_000_000
 METRICS_TIMEOUT_S: Final = 30.0
@@ -27,18 +27,16 @@ def sample(cluster: SoakCluster) -> dict[str, Any]:
     resources = {"archive": {"archive_files": _count_files(cluster.directory / "archive")}}
     for number, node in enumerate(cluster.nodes, 1):
         (lock,) = node.directory.glob(f"{DIRECTORY}/*/lock")
-        main, second = (int(path.read_text()) for path in (node.directory / "lock", lock))
-        of_both, of_second = set(fork_servers(main)), set(fork_servers(second))
-        of_main = of_both - of_second
-        resources[f"{MAIN} {number}"] = _resources(main, node.directory) | _readers(of_main)
-        resources[f"{SECOND} {number}"] = _resources(second, lock.parent) | _readers(of_second)
+        resources[f"{MAIN} {number}"] = _resources(node.directory)
+        resources[f"{SECOND} {number}"] = _resources(lock.parent)
     counters = [_job_counters(url) for url in cluster.metrics_urls.values()]
     jobs = {database: [node[database] for node in counters] for database in DATABASES}
     return {"resources": resources, "jobs": jobs}
 
 
-def _resources(pid: int, directory: Path) -> dict[str, float]:
-    """Measure a database's process and its directory."""
+def _resources(directory: Path) -> dict[str, float]:
+    """Measure a data directory, and the process that has locked it."""
+    pid = int((directory / "lock").read_text())
     sizes = dict(_sizes(directory))
     return {
         "memory_mb": resident_mb(pid),
@@ -49,20 +47,6 @@ def _resources(pid: int, directory: Path) -> dict[str, float]:
         "journal_mb": sum(size for path, size in sizes.items() if "journal" in path.parts) / MB,
         "wal_mb": sum(size for path, size in sizes.items() if path.name.endswith("-wal")) / MB,
     }
-
-
-def _readers(servers: set[int]) -> dict[str, float]:
-    """Measure a database's fork server and its largest reader, if they are running.
-
-    Readers start and exit with the load, so their sum would hide a leak in one of them.
-    """
-    readers = [pid for server in servers for pid in family([server])[1:]]
-    result: dict[str, float] = {"readers": len(readers)}
-    for name, pids in (("fork_server", servers), ("reader", readers)):
-        if pids:
-            result[f"{name}_memory_mb"] = max(map(resident_mb, pids))
-            result[f"{name}_handles"] = max(map(descriptors, pids))
-    return result
 
 
 def stolen_seconds() -> float:
@@ -95,8 +79,8 @@ def _job_counters(url: str) -> dict[str, dict[str, int]]:
     # Parsing all metrics would delay the clients, which run in this process.
     text = "\n".join(line for line in lines if line.startswith((COMPACTIONS, JOB_SUCCESSES)))
     counters: dict[str, dict[str, int]] = {database: {} for database in DATABASES}
-    for group in text_string_to_metric_families(text):
-        for metric in group.samples:
+    for family in text_string_to_metric_families(text):
+        for metric in family.samples:
             job = COMPACTION if metric.name == COMPACTIONS else metric.labels["name"]
             counters[metric.labels.get("database", MAIN)][job] = int(metric.value)
     return counters

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
-from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -14,9 +13,9 @@ import pytest
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.checkpoints import rules
+from raftsql.replica.requests import Read
 from raftsql.sql.commands import ErrorCode
 from tests.support.checkpoints import PAGE_BYTES, CheckpointedNode
-from tests.support.reader_stream import ReaderStream
 from tests.support.readers import Outcome, Rejected
 
 COMMIT_BYTES = 2 * PAGE_BYTES
@@ -24,19 +23,15 @@ COMMIT_BYTES = 2 * PAGE_BYTES
 MAX_WASTED_COMMITS = 50
 
 
-class Begun(NamedTuple):
-    stream: ReaderStream
-    first: Outcome
-
-
 class Node(CheckpointedNode):
     """Commits once and tries to restart the WAL in each step of 100 ms."""
 
     largest_wal = 0
 
-    def begin(self) -> Begun:
-        stream = self.open_stream(in_transaction=True)
-        return Begun(stream, self.query(stream, "SELECT n FROM t"))
+    def begin(self) -> Read:
+        read = Read("SELECT n FROM t", None, Outcome(), keep_view=lambda view: view)
+        self.readers.pool.submit(read)
+        return read
 
     def step(self, pages: int = 0) -> None:
         self.begin_write(pages)
@@ -44,11 +39,12 @@ class Node(CheckpointedNode):
         self.largest_wal = max(self.largest_wal, self.machine.wal_bytes)
         self.tick()
 
-    def end(self, begun: Begun) -> bool:
+    def end(self, first: Read) -> bool:
         """End a transaction, and return whether it still had its read view."""
-        assert begun.first.value is not None
-        outcome = self.query(begun.stream, "SELECT n FROM t")
-        self.close_stream(begun.stream)
+        assert first.view is not None
+        again = Read("SELECT n FROM t", None, outcome := Outcome(), view=first.view)
+        self.readers.pool.submit(again)
+        first.view.finish()
         if isinstance(outcome.value, Rejected):
             assert outcome.value.error_code is ErrorCode.TRANSACTION_ABORTED
         return not isinstance(outcome.value, Rejected)
@@ -66,7 +62,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
 
 @pytest.mark.parametrize(("steps", "all_survive"), [(3, True), (10, False)])
 def test_overlapping_views_do_not_grow_wal(node: Node, steps: int, all_survive: bool) -> None:
-    open_ = deque[Begun]()
+    open_ = deque[Read]()
     survived = []
     for _ in range(5 * MAX_WASTED_COMMITS):
         open_.append(node.begin())
@@ -104,14 +100,14 @@ def test_read_pause_ends_although_a_backup_prevents_the_restart(node: Node) -> N
         for _ in range(2 * MAX_WASTED_COMMITS):
             backup.execute("BEGIN; SELECT * FROM t").fetchall()
             node.step()
-            if (held_back := node.begin()).first.value is None:
+            if (held_back := node.begin()).reply.value is None:
                 break
             node.end(held_back)
             backup.execute("COMMIT")
-        assert held_back.first.value is None, "a read pause has begun"
+        assert held_back.reply.value is None, "a read pause has begun"
         for _ in range(rules.MAX_READ_PAUSE_MS // 100):
             node.step()
-        assert held_back.first.value is not None
+        assert held_back.reply.value is not None
 
 
 @pytest.mark.parametrize("has_room", [True, False])
@@ -124,14 +120,14 @@ def test_only_the_hard_bound_ends_a_result_that_is_too_large_to_store(
     first = node.begin()
     for _ in range(2 * MAX_WASTED_COMMITS):
         node.step()
-    cursor = node.query(node.open_stream(), "SELECT n FROM t, json_each('[1, 2]')", 1).get().more
+    cursor = node.readers.read("SELECT n FROM t, json_each('[1, 2]')", page_rows=1).more
     node.end(first)
     if not has_room:
         node.space_bytes = node.machine.wal_bytes
     for _ in range(20):
         node.step()
     with nullcontext() if has_room else pytest.raises(Rejected, match="no room"):
-        assert node.fetch(cursor).get().length == 1
+        assert node.readers.next_page(cursor).length == 1
 
 
 def test_hard_bound_closes_view_that_opened_during_slow_copy(

@@ -10,8 +10,8 @@ import pytest
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.files import database_file
-from raftsql.replica.requests import TransactionRequest, Write
-from raftsql.replica.write_queue.transactions import Mode
+from raftsql.replica.requests import Write
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
 from tests.support.running_replica import FutureResponder, running
 from tests.support.waiting import until

@@ -9,8 +9,7 @@ import pytest
 from raftsql.raft.fitness import DiskMonitor, OwnWork
 from raftsql.replica.files import own_work
 from raftsql.replica.files.own_work import OwnWorkMeter
-from raftsql.replica.requests import TransactionRequest
-from raftsql.replica.write_queue.transactions import Mode
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import Settings, Statement
 from raftsql_common import platform
 from tests.support.running_replica import FutureResponder, running

@@ -13,7 +13,7 @@ import pytest
 
 import raftsql
 from raftsql.engine.changes import ChangeFilter
-from raftsql.engine.queries.reader import ReadBusy, ReadConnection
+from raftsql.engine.queries.reader import ReadBusy, Reader
 from raftsql.engine.writes import chunks
 from raftsql.raft.messages import NO_NODE
 from raftsql.replica.reads import watches
@@ -59,7 +59,7 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
 async def test_watch_is_rejected_if_thread_cannot_read_database(tmp_path: Path) -> None:
     threads = []
 
-    def fail(_: ReadConnection) -> None:
+    def fail(_: Reader) -> None:
         threads.append(threading.current_thread())
         raise ReadBusy
 
@@ -73,10 +73,7 @@ async def test_watch_is_rejected_if_thread_cannot_read_database(tmp_path: Path) 
             node.replica_loop.watches.enqueue(poll)
             return reply.future
 
-        with (
-            patch.object(ReadConnection, "pin_schema", fail),
-            pytest.raises(RequestError) as raised,
-        ):
+        with patch.object(Reader, "pin_schema", fail), pytest.raises(RequestError) as raised:
             await begin_watch()
         assert raised.value.error_code is ErrorCode.OVERLOADED
         assert threading.main_thread() not in threads

@@ -13,8 +13,11 @@ from raftsql.engine.transactions import concurrent
 from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES
 from raftsql.engine.writes.inline import InlinePath
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
-from raftsql.replica.requests import TransactionRequest, Write
-from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, Mode
+from raftsql.replica.requests import Write
+from raftsql.replica.write_queue.scheduler import (
+    UNCONTENDED_IDLE_MS,
+)
+from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     CommandKind,
@@ -27,7 +30,6 @@ from raftsql.sql.commands import (
     encode,
     of_user,
 )
-from raftsql.sql.timeouts import UNCONTENDED_IDLE_MS
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command
 from tests.support.write_paths import BOTH_PATHS, only_path
 

@@ -14,8 +14,8 @@ import pytest
 from raftsql.engine.statements import runner
 from raftsql.engine.writes.uncommitted import MAX_REDONE_SECONDS
 from raftsql.replica.interface.proposals import FutureReply
-from raftsql.replica.requests import TransactionRequest, Write
-from raftsql.replica.write_queue.transactions import ClientTransaction, Mode
+from raftsql.replica.requests import Write
+from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
 from tests.support.replica_harness import ReplicaHarness
 from tests.support.running_replica import RunningReplica, running

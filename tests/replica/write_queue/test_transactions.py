@@ -6,10 +6,13 @@ from typing import Any
 
 import pytest
 
+from raftsql.engine.queries.reader import Page
 from raftsql.replica.checkpoints.rules import LARGE_WAL_BYTES
-from raftsql.replica.requests import TransactionRequest
+from raftsql.replica.requests import Read
+from raftsql.replica.write_queue.scheduler import MAX_READ_VIEW_AGE_MS, UNCONTENDED_IDLE_MS
+from raftsql.replica.write_queue.transactions import TransactionRequest
 from raftsql.sql.commands import ErrorCode, ExecuteMany, Failed, Many, Statement, encode
-from raftsql.sql.timeouts import MAX_SNAPSHOT_MS, UNCONTENDED_IDLE_MS
+from raftsql_common.frames import decode_rows
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command
 from tests.support.write_paths import BOTH_PATHS, only_path
 
@@ -80,8 +83,8 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
     single_node.io.machine.wal_bytes = LARGE_WAL_BYTES + 1
     for _ in range(3):
         single_node.advance(UNCONTENDED_IDLE_MS // 2 + 1)
-        (rest,) = single_node.fetch(rest).cursors
-        assert rest is not None
+        page = single_node.io.readers.next_page(rest)
+        assert isinstance(page, Page)
     rest.close()
     single_node.advance(UNCONTENDED_IDLE_MS)
     assert client.select("SELECT 1").rows == [[1]]
@@ -92,7 +95,7 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
 @only_path("slow")
 def test_read_view_has_maximum_age(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
-    for _ in range(MAX_SNAPSHOT_MS // UNCONTENDED_IDLE_MS):
+    for _ in range(MAX_READ_VIEW_AGE_MS // UNCONTENDED_IDLE_MS):
         assert client.select("SELECT 1").rows == [[1]]
         single_node.advance(UNCONTENDED_IDLE_MS)
     assert client.select("SELECT 1").rows == [[1]]
@@ -151,14 +154,14 @@ def test_reads_before_first_write_share_one_read_view(single_node: ReplicaHarnes
     single_node.wrote("INSERT INTO t (y) VALUES ('other')")
     assert client.select("SELECT count(*) FROM t").rows == [[0]]
     assert client.commit().done.changes == 0
-    assert single_node.io.held_views == 0
+    assert single_node.io.readers.holds == 0
 
 
 def test_write_after_read_succeeds_without_concurrent_writes(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
     client.select("SELECT count(*) FROM t")
     assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
-    assert single_node.io.held_views == 0
+    assert single_node.io.readers.holds == 0
     assert client.commit().done.changes == -1
 
 
@@ -177,13 +180,15 @@ def test_paged_result_stays_readable_after_transaction_ends(
     assert more is not None
     if writes:
         assert client.execute("UPDATE t SET y = 'new'").done.changes == 1
-    (more,) = single_node.fetch(more).cursors
-    assert more is not None
+    page = single_node.io.readers.next_page(more)
+    assert isinstance(page, Page)
+    assert page.more is not None
     getattr(client, ends)()
-    last = single_node.fetch(more)
-    assert last.rows[-1] == [25_000, "old"]
-    assert last.cursors == [None]
-    assert single_node.io.held_views == 0
+    last = single_node.io.readers.next_page(page.more)
+    assert isinstance(last, Page)
+    assert decode_rows(last.rows)[-1] == [25_000, "old"]
+    assert last.more is None
+    assert single_node.io.readers.holds == 0
 
 
 def test_changed_read_causes_serialization_failure(single_node: ReplicaHarness) -> None:
@@ -199,7 +204,7 @@ def test_changed_read_causes_serialization_failure(single_node: ReplicaHarness) 
     assert client.commit().error_code is ErrorCode.SERIALIZATION
     client.rollback()
     assert single_node.wrote("INSERT INTO t (y) VALUES ('free')").changes == 1
-    assert single_node.io.held_views == 0
+    assert single_node.io.readers.holds == 0
 
 
 def test_unrelated_write_causes_no_conflict(single_node: ReplicaHarness) -> None:
@@ -211,7 +216,7 @@ def test_unrelated_write_causes_no_conflict(single_node: ReplicaHarness) -> None
     assert client.execute("SELECT y FROM t ORDER BY x").done.rows == [["saved"], ["changed"]]
     client.commit()
     assert single_node.rows("SELECT y FROM t ORDER BY x") == [["saved"], ["changed"]]
-    assert single_node.io.held_views == 0
+    assert single_node.io.readers.holds == 0
 
 
 @pytest.mark.parametrize("theirs", [1, 2])
@@ -292,7 +297,7 @@ def test_transaction_can_end_during_read_validation(leader: ReplicaHarness, ends
     is_suspect = ends == "lose_leadership"
     expected = ErrorCode.OUTCOME_UNKNOWN if is_suspect else ErrorCode.TRANSACTION_ABORTED
     assert reply.error_code is expected
-    assert leader.io.held_views == 0
+    assert leader.io.readers.holds == 0
     assert not leader.replica.scheduler.transactions
     assert leader.rows("SELECT y FROM t ORDER BY x") == [["a"], ["new"]]
 
@@ -332,15 +337,17 @@ def test_write_pipelined_after_read_waits_for_it(
     order.
     """
     client = leader.begin()
-    reading, writing = client.start_select("SELECT count(*) FROM t"), RecordingReply()
+    reading, writing = RecordingReply(), RecordingReply()
+    sql = Statement("SELECT count(*) FROM t")
+    client.transaction.execute(TransactionRequest([sql], reading), Read(sql.sql, None, reading))
     insert = Statement("INSERT INTO t (y) VALUES ('a')")
-    client.transaction.execute(TransactionRequest([insert], writing))
+    client.transaction.execute(TransactionRequest([insert], writing), None)
     leader.settle()
     assert reading.rows == [[0]]
     assert writing.done.changes == 1
     assert client.commit().response_count == 0
     leader.settle()
-    assert leader.io.held_views == 0
+    assert leader.io.readers.holds == 0
 
 
 def test_read_pipelined_after_write_sees_it(leader: ReplicaHarness) -> None:
@@ -349,10 +356,12 @@ def test_read_pipelined_after_write_sees_it(leader: ReplicaHarness) -> None:
     The second read must not use the read view of the first read.
     """
     client = leader.begin()
-    before, writing = client.start_select("SELECT count(*) FROM t"), RecordingReply()
+    before, writing, after = RecordingReply(), RecordingReply(), RecordingReply()
+    sql = Statement("SELECT count(*) FROM t")
+    client.transaction.execute(TransactionRequest([sql], before), Read(sql.sql, None, before))
     insert = Statement("INSERT INTO t (y) VALUES ('a')")
-    client.transaction.execute(TransactionRequest([insert], writing))
-    after = client.start_select("SELECT count(*) FROM t")
+    client.transaction.execute(TransactionRequest([insert], writing), None)
+    client.transaction.execute(TransactionRequest([sql], after), Read(sql.sql, None, after))
     leader.settle()
     assert before.rows == [[0]]
     assert writing.done.changes == 1
@@ -365,7 +374,7 @@ def test_read_waiting_for_lock_can_be_cancelled(leader: ReplicaHarness) -> None:
     reply = RecordingReply()
     sql = Statement("SELECT count(*) FROM t")
     request = TransactionRequest([sql], reply)
-    waiting.transaction.execute(request)
+    waiting.transaction.execute(request, Read(sql.sql, None, reply))
     assert waiting.state == "waiting"
     request.cancelled = True
     leader.advance(1)
@@ -498,7 +507,7 @@ def test_executemany_keeps_rows_before_failure(leader: ReplicaHarness) -> None:
     client = leader.begin()
     reply = RecordingReply()
     rows = many("INSERT INTO t VALUES (?, ?)", [1, "a"], [2, "b"], [1, "c"], [4, "d"])
-    client.transaction.execute(TransactionRequest([rows], reply))
+    client.transaction.execute(TransactionRequest([rows], reply), None)
     leader.pump()
     assert (reply.failed.error_code, reply.failed.row) == (ErrorCode.SQL, 2)
     assert client.execute("SELECT y FROM t").done.rows == [["a"], ["b"]]
@@ -557,7 +566,7 @@ def test_reading_transaction_is_aborted_on_leadership_loss(leader: ReplicaHarnes
     index = leader.node.log.last.index
     leader.replicate(command(index + 1, leader.node.term, "INSERT INTO t DEFAULT VALUES"))
     assert client.execute("INSERT INTO t (y) VALUES ('a')").error_code is ErrorCode.NOT_LEADER
-    assert leader.io.held_views == 0
+    assert leader.io.readers.holds == 0
 
 
 def test_stop_rejects_running_statement_and_new_transactions(single_node: ReplicaHarness) -> None:

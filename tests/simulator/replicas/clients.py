@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.transactions.concurrent import SCHEMA_CHANGED
-from raftsql.replica.requests import TransactionRequest, Write
+from raftsql.replica.requests import Read, Write
 from raftsql.replica.write_queue.transactions import (
     PING_TIMEOUT_MS,
     ClientTransaction,
     Mode,
+    TransactionRequest,
 )
 from raftsql.sql.commands import (
     CommandKind,
@@ -41,12 +42,10 @@ from raftsql.sql.commands import (
     decode_statement,
     encode,
 )
-from raftsql_common import frames
-from raftsql_common.frames import DEFAULT_OPTIONS, Begin, StatementOptions, decode_rows
+from raftsql_common.frames import StatementOptions, decode_rows
 from tests.simulator.replicas import random_sql
 from tests.simulator.replicas.builds import INSERT_COMPUTED, UPDATE_COMPUTED
 from tests.simulator.replicas.process import Process
-from tests.simulator.replicas.reads import ReadStream
 from tests.simulator.timeline import MS
 
 if TYPE_CHECKING:
@@ -63,8 +62,6 @@ UPDATE_BALLAST = "UPDATE ballast SET v = v + 1"
 """A statement whose result differs on a node that has lost rows to corruption."""
 
 MODES = (Mode.DEFERRED, Mode.IMMEDIATE, Mode.CONCURRENT, Mode.CONCURRENT)
-READ_STREAM_PROBABILITY = 0.6
-"""Probability that a query, or a transaction's first query, uses an open read stream."""
 MAX_PAUSE_US = 8 * MS
 """Maximum pause in microseconds before each request of a concurrent transaction.
 
@@ -119,18 +116,7 @@ class Request:
         assert node is None or index <= node.log.committed, (
             f"commit: entry {index} is acknowledged before it is committed"
         )
-        self.process.reads.check_committed("responds to a write", index)
         self._respond(Response(result=decode_result(result), index=index))
-
-    def receive(self, frame: Any) -> None:
-        """Handle a reader's response."""
-        if isinstance(frame, frames.Page):
-            rows = decode_rows(frame.rows)
-            self._respond(Response(rows=rows, index=frame.index, age_ms=frame.age_ms))
-        elif isinstance(frame, frames.Result):
-            self._respond(Response(result=decode_result(frame.payload), index=frame.index))
-        else:
-            self.rejected(ErrorCode(frame.error_code), frame.message)
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         if page.more is not None:
@@ -154,17 +140,6 @@ class Request:
         sim.timeline.after(delay, self.client.resume, response)
 
 
-@dataclass(frozen=True)
-class ToReader:
-    """A request function for a read stream, which needs no running node."""
-
-    stream: ReadStream
-    frame: frames.Run | frames.Rollback
-
-    def __call__(self, request: Request) -> None:
-        self.stream.send(self.frame, request)
-
-
 Script = Generator[tuple[Process, Callable[[Request], None]] | int, Response, None]
 
 
@@ -180,12 +155,6 @@ class Client:
     token: int = 0
     seen: dict[int, int] = field(default_factory=dict)
     """The highest value of each counter that this session has read."""
-
-    def start(self, script: Script) -> None:
-        """Run `script` now, instead of the random workload."""
-        self.sim.active_clients.add(self)
-        self._script = script
-        self.resume(None)
 
     def begin(self) -> None:
         """Start the client after a random delay."""
@@ -211,9 +180,6 @@ class Client:
 
     def _arrive(self, request: Request, send: Callable[[Request], None], incarnation: int) -> None:
         process = request.process
-        if isinstance(send, ToReader):
-            send(request)
-            return
         if process.replica is None or (process.incarnation != incarnation and request.done):
             request.lost()
             return
@@ -372,31 +338,30 @@ class Client:
     def _key(self) -> int:
         return self.sim.rng.randrange(2)
 
-    def choose_read_stream(self, process: Process) -> ReadStream | None:
-        stream = process.reads.read_stream
-        is_usable = stream is not None and not stream.is_closed
-        return stream if is_usable and self.sim.rng.random() < READ_STREAM_PROBABILITY else None
-
-    def _sender_of(self, process: Process, run: frames.Run) -> Callable[[Request], None]:
-        if (stream := self.choose_read_stream(process)) is not None:
-            return ToReader(stream, run)
-        return lambda request: process.reads.query(run, request)
-
     def _read(self) -> Script:
         rng = self.sim.rng
-        process = rng.choice(list(self.sim.processes.values()))
-        return self._read_counter(process, self._key(), rng.choice(list(Consistency)))
-
-    def _read_counter(self, process: Process, key: int, level: Consistency) -> Script:
-        rng = self.sim.rng
         oracle = self.sim.oracle
+        key = self._key()
+        level = rng.choice(list(Consistency))
+        process = rng.choice(list(self.sim.processes.values()))
         minimum = oracle.acknowledged[key]
         max_staleness_ms = rng.choice([0, 0, 200, 1000]) if level is Consistency.STALE else 0
-        options = StatementOptions(consistency=level, max_staleness_ms=max_staleness_ms)
-        run = _query(process, Statement("SELECT v FROM counts WHERE k = ?", [key]), options)
-        run.token = self.token
+        sql = "SELECT v FROM counts WHERE k = ?"
+
+        def send(request: Request) -> None:
+            _replica(request).read(
+                Read(
+                    sql,
+                    [key],
+                    request,
+                    options=StatementOptions(consistency=level, max_staleness_ms=max_staleness_ms),
+                    bookmark_index=self.token,
+                    deadline_ms=_now(request) + DEADLINE_MS,
+                )
+            )
+
         sent_at = self.sim.timeline.now
-        response = yield process, self._sender_of(process, run)
+        response = yield process, send
         if response.rows is None:
             return
         self.sim.reads += 1
@@ -428,9 +393,19 @@ class Client:
     def _read_total(self) -> Script:
         level = self.sim.rng.choice(list(Consistency))
         process = self.sim.rng.choice(list(self.sim.processes.values()))
-        statement = Statement("SELECT sum(money), count(*) FROM accounts")
-        run = _query(process, statement, StatementOptions(consistency=level))
-        response = yield process, self._sender_of(process, run)
+
+        def send(request: Request) -> None:
+            _replica(request).read(
+                Read(
+                    "SELECT sum(money), count(*) FROM accounts",
+                    None,
+                    request,
+                    options=StatementOptions(consistency=level),
+                    deadline_ms=_now(request) + DEADLINE_MS,
+                )
+            )
+
+        response = yield process, send
         if response.rows and response.rows[0][1]:
             total = response.rows[0][0]
             assert total == ACCOUNTS * INITIAL_BALANCE, (
@@ -602,9 +577,6 @@ class Transaction:
     """
     transaction: ClientTransaction | None = None
     incarnation: int = 0
-    number: int = 0
-    read_stream: ReadStream | None = None
-    """The stream on which the transaction began, if that wasn't the main stream."""
 
     def execute(
         self, sql: str, *parameters: int, rows: list[list[Any]] | None = None
@@ -631,49 +603,26 @@ class Transaction:
         timeout_ms: int = DEADLINE_MS,
     ) -> Generator[Any, Response, Response]:
         """Send one request in the transaction, and begin the transaction if necessary."""
-        process = self.process
-
-        def query(begin: Begin = Begin.NO) -> frames.Run:
-            run = _query(process, statements[0])
-            run.transaction, run.begin = self.number, begin
-            return run
 
         def send(request: Request) -> None:
-            if self._reject_if_restarted(request):
-                return
+            replica = _replica(request)
             if self.transaction is None:
-                if not _replica(request).leads:
+                if not replica.leads:
                     request.rejected(ErrorCode.NOT_LEADER, "")
                     return
-                self.transaction = self._begin()
-            if reads and self.transaction.reads_from_snapshot:
-                process.reads.query(query(), request, self.transaction)
-            else:
-                request.step = TransactionRequest(statements, request, _now(request) + timeout_ms)
-                self.transaction.execute(request.step)
+                self.incarnation = request.process.incarnation
+                self.transaction = replica.scheduler.begin(self.settings, mode=self.mode)
+            if self._reject_if_restarted(request):
+                return
+            sql = statements[0].sql
+            deadline = _now(request) + timeout_ms
+            parameters = getattr(statements[0], "parameters", None)
+            read = Read(sql, parameters, request, deadline_ms=deadline) if reads else None
+            request.step = TransactionRequest(statements, request, deadline)
+            self.transaction.execute(request.step, read)
 
         yield from self._pause()
-        begin = Begin.NO
-        if not self.number:
-            self.number, self.incarnation = process.sim.next_id(), process.incarnation
-            if reads and self.mode is not Mode.IMMEDIATE:
-                self.read_stream, begin = self.client.choose_read_stream(process), Begin.DEFERRED
-        if reads and self.read_stream is not None and self.transaction is None:
-            return (yield from self._request(ToReader(self.read_stream, query(begin))))
         return (yield from self._request(send))
-
-    def _begin(self) -> ClientTransaction:
-        """Begin the transaction on the node, or move it there from its read stream."""
-        replica, stream = self.process.replica, self.read_stream
-        assert replica is not None
-        transaction = replica.scheduler.begin(
-            self.settings, mode=self.mode, is_continued=stream is not None
-        )
-        if stream is not None and not transaction.has_ended:
-            run = frames.Run(0, Work.EXECUTE, b"", transaction=self.number)
-            run.continues = frames.Continued(stream.number, self.number)
-            self.process.reads.main_stream.continue_snapshot(run, 0, transaction)
-        return transaction
 
     def _pause(self) -> Script:
         if self.mode is Mode.CONCURRENT:
@@ -701,9 +650,6 @@ class Transaction:
             request.rejected(ErrorCode.TRANSACTION_ABORTED, "")
 
         yield self.process, send
-        if self.read_stream is not None:
-            rollback = frames.Rollback(self.process.sim.next_id(), self.number)
-            yield self.process, ToReader(self.read_stream, rollback)
 
     def commit(self) -> Generator[Any, Response, bool]:
         """Commit, and return whether the transaction was applied.
@@ -771,16 +717,6 @@ class Transaction:
     _queried_sequences: set[int] = field(default_factory=set)
     _error_code: ErrorCode | None = None
     """The error code of the latest response."""
-
-
-def _query(
-    process: Process,
-    statement: Statement | ExecuteMany,
-    options: StatementOptions = DEFAULT_OPTIONS,
-) -> frames.Run:
-    run = frames.Run(process.sim.next_id(), Work.EXECUTE, encode(statement), options=options)
-    run.timeout_ms = DEADLINE_MS
-    return run
 
 
 def _replica(request: Request) -> Any:

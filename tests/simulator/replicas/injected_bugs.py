@@ -27,9 +27,7 @@ from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
 from raftsql.replica.handover import Handover
 from raftsql.replica.health import RepairStatus
-from raftsql.replica.reads.protocol import Status
 from raftsql.replica.repair.rules import Repair
-from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
 from raftsql.replica.vacuum import LocalVacuum, VacuumStatus
 from raftsql.replica.vacuum_round import VacuumRound
@@ -37,7 +35,6 @@ from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.scheduler import TransactionScheduler
-from raftsql.replica.write_queue.transactions import ClientTransaction
 from raftsql.sql.commands import (
     ErrorCode,
     Failed,
@@ -60,7 +57,7 @@ def _compares_nothing(self: OpenTransaction, *_: Any, **__: Any) -> None:
 
 
 def _forgets_reads(self: ReadSet, sql: str, parameters: Any, part: Any) -> Any:
-    self.comparable.clear()
+    self._comparable.clear()
     return _add(self, sql, parameters, part)
 
 
@@ -158,37 +155,8 @@ def _replays_without_comparing(*arguments: Any, **_: Any) -> bytes:
     return replay(*arguments, compare_rows=False)
 
 
-def _is_always_fresh(self: Status, now_ms: int) -> int:
+def _is_always_fresh(self: PendingReads) -> int:
     return 0
-
-
-def _trusts_any_lease(self: Status, options: Any, bookmark_index: int, now_ms: int) -> bool:
-    status = self._replace(lease_until_ms=now_ms + 1) if self.lease_until_ms else self
-    return _allows(status, options, bookmark_index, now_ms)
-
-
-_allows = Status.allows
-
-
-def _responds_before_publishing(self: Replica) -> bool:
-    if self.commits:
-        self.scheduler.defers_apply(is_awaited=False)  # This responds to the committed writes.
-    return _round(self)
-
-
-_round = Replica._round
-
-
-def _sends_before_publishing(self: Replica) -> bool:
-    with patch.object(self.io, "publish"):
-        return _round(self)
-
-
-def _skips_read_set(self: ClientTransaction, term: int, index: int, read_set: ReadSet) -> None:
-    _reads_taken(self, term, index, ReadSet() if self.is_continued else read_set)
-
-
-_reads_taken = ClientTransaction.reads_taken
 
 
 Patch = tuple[object, str, Any]
@@ -314,15 +282,7 @@ BUGS: dict[str, Patch] = {
         WriteBatcher, "can_execute", property(_ignores_unapplied_log),
     ),
     "a failure is not logged for its session": (UncommittedWork, "append", _forgets_failures),
-    "a stale read reports the wrong age": (Status, "age_ms", _is_always_fresh),
-    "a reader does not check the time of the lease": (Status, "allows", _trusts_any_lease),
-    "a write is acknowledged before its index is published": (
-        Replica, "_round", _responds_before_publishing,
-    ),
-    "a node sends and applies before it publishes": (Replica, "_round", _sends_before_publishing),
-    "a transaction from a read stream skips its read set": (
-        ClientTransaction, "reads_taken", _skips_read_set,
-    ),
+    "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
     "a planned successor takes over during a replay": (Handover, "_transfer", _transfers_at_once),
     "a failed handover leaves the write lock closed": (
         TransactionScheduler, "reopen", _does_nothing,
@@ -354,29 +314,21 @@ SCENARIOS: dict[str, Scenario] = {
     "a failed handover leaves the write lock closed": Scenario.SUCCESSOR_CRASH,
     "a node starts VACUUM for a former leader": Scenario.LATE_VACUUM_START,
     "the handover of a VACUUM rolls back a long write": Scenario.LONG_WRITE_IN_VACUUM,
-    "a reader does not check the time of the lease": Scenario.PAUSE_AT_END_OF_LEASE,
-    "a transaction from a read stream skips its read set": Scenario.CONTENTION,
 }
 """The directed scenarios for bugs that random faults rarely reveal."""
 
 KNOWN_SEEDS: dict[str, int] = {
     "a retried write is applied again": 5,
-    "a read is served before its read index is applied": 6,
-    "only a transaction's last read is validated": 5,
-    "a concurrent transaction commits on the inline path without comparing its results": 7,
-    "a write takes a reserved rowid": 5,
-    "autocommit writes bypass an open transaction": 2,
-    "a write with an unknown outcome is reported as failed": 2,
-    "a COMMIT is acknowledged before a majority has it": 5,
-    "a new leader executes before it has applied its log": 9,
-    "a write is acknowledged before its index is published": 5,
+    "a write with an unknown outcome is reported as failed": 15,
+    "a COMMIT is acknowledged before a majority has it": 7,
+    "a new leader executes before it has applied its log": 1,
+    "a write is acknowledged before it is committed": 2,
     "a deposed leader does not roll back": 1,
-    "the chunks of a deposed leader are applied": 1,
+    "the chunks of a deposed leader are applied": 3,
     "a stale read reports the wrong age": 5,
-    "a reader does not check the time of the lease": 1,
-    "a stuck node copies from a minority": 1,
-    "a node that copied an entry counts toward the majority": 1,
-    "a snapshot from the leader overwrites a stuck node": 15,
+    "a stuck node copies from a minority": 2,
+    "a node that copied an entry counts toward the majority": 6,
+    "a snapshot from the leader overwrites a stuck node": 18,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
 

@@ -86,7 +86,7 @@ def write_throughout_vacuum(sim: ReplicaSimulation) -> None:
     leader, reply = _leader(sim), RecordingReply()
     transaction = _begin(leader, Mode.IMMEDIATE)
     request = TransactionRequest([Statement("UPDATE ballast SET v = 7")], RecordingReply())
-    leader.post(leader.incarnation, partial(transaction.execute, request))
+    leader.post(leader.incarnation, partial(transaction.execute, request, None))
     sim.maintenance.vacuum()
     sim.advance(GRACE_MS + MAX_DRAIN_MS + 2_000)
     assert sim.vacuums == len(sim.processes) - 1 or not leader.leads, "scenario: no VACUUM ran"
