@@ -1,9 +1,10 @@
 """Parses and validates a cluster's URL and connection options, and builds the TLS context.
 
-    raftsql://[user[:password]@]host[:port][,host[:port]...]/[database][?option=value&...]
+    raftsql://[user[:password]@]host[:port]/[database][?host=host:port,...&option=value&...]
 
-Several hosts may also be given as `?host=h:p&host=h:p`. The TLS options have the same names as in
-libpq. The password never appears in a repr.
+A *target* is the nodes, the database, the login and the TLS options of a connection. Every client
+resolves its target with `parse`. The TLS options have the same names as in libpq. The password
+never appears in a repr or an error.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from typing import (
     cast,
     get_args,
 )
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from raftsql_common import routing
 from raftsql_common.frames import Consistency
@@ -92,6 +93,8 @@ and `"EXCLUSIVE"` mean `"SERIALIZABLE IMMEDIATE"`.
 PORT: Final = 4001
 
 SCHEME: Final = "raftsql"
+
+URL_VARIABLE: Final = "RAFTSQL_URL"
 
 SCHEMES: Final = (SCHEME, f"sqlite+{SCHEME}")
 """The accepted URL schemes. `sqlite+raftsql` is for tools that require a URL to start with
@@ -217,13 +220,26 @@ class ConnInfo:
         return f"{SCHEME}://{user}{','.join(self.nodes)}/{path}"
 
 
+TARGET_OPTIONS: Final = frozenset(
+    {"host", "user", "password", "replica", "sslmode", "sslrootcert", "sslcert", "sslkey"}
+)
+"""The options that belong to one cluster, and must not be carried over to another."""
+
+
 def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo:
-    """Parse a URL, which defaults to RAFTSQL_URL. `options` override the options in the URL."""
-    text = url if url is not None else os.environ.get("RAFTSQL_URL", "")
+    """Resolve a URL and the keyword arguments that override it. Raises ProgrammingError.
+
+    If neither names a node, they override the parts of RAFTSQL_URL. Otherwise it is ignored.
+    """
+    text, given = f"{SCHEME}://" if url is None else url, options or {}
     if not isinstance(text, str):
         raise ProgrammingError(f"the URL must be a str, not {describe_type(text)}")
-    address = _parse_url(text.strip()) if text.strip() else ConnInfo()
-    given = options or {}
+    if not (text := text.strip()):
+        raise ProgrammingError(f"the URL is empty; to use {URL_VARIABLE}, write {SCHEME}://")
+    has_host = given.get("host") is not None
+    if has_host and not routing.name_error(text):
+        raise ProgrammingError(f"expected a URL; to select a database, write {SCHEME}:///{text}")
+    address = _apply_url(ConnInfo() if has_host or names_node(text) else _default(), text)
     if "isolation_level" in given and given["isolation_level"] is None:
         address = replace(address, autocommit=True)
     for name, value in given.items():
@@ -233,7 +249,23 @@ def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo
     return _validate(address)
 
 
-def _parse_url(text: str) -> ConnInfo:
+def names_node(url: str) -> bool:
+    """Return whether a URL names a node, instead of leaving that to RAFTSQL_URL."""
+    return bool(_apply_url(ConnInfo(nodes=()), url).nodes)
+
+
+def _default() -> ConnInfo:
+    url = os.environ.get(URL_VARIABLE, f"{SCHEME}://").strip()
+    if not url:
+        raise ProgrammingError(f"{URL_VARIABLE} is empty; set it to a URL, or unset it")
+    try:
+        return _apply_url(ConnInfo(), url)
+    except ProgrammingError as error:
+        raise ProgrammingError(f"{URL_VARIABLE}: {error}") from None
+
+
+def _apply_url(base: ConnInfo, text: str) -> ConnInfo:
+    """Return `base` with the parts that a URL contains."""
     scheme, separator, rest = text.partition("://")
     if not separator and _FILE.search(text):
         raise ProgrammingError(
@@ -250,16 +282,24 @@ def _parse_url(text: str) -> ConnInfo:
         raise ProgrammingError(
             "invalid character in the URL's user name or password; write %2F for / and %3F for ?"
         )
-    database = database_name(path.strip("/"))
+    address = replace(base, database=database_name(path.strip("/") or base.database))
     login, _, hosts = authority.rpartition("@")
-    user, _, password = login.partition(":")
+    if login:
+        user, _, password = login.partition(":")
+        address = replace(address, user=unquote(user), password=unquote(password))
     nodes = list(_nodes(hosts)) if hosts else []
-    address = ConnInfo(database=database, user=unquote(user), password=unquote(password))
-    for name, value in parse_qsl(query, keep_blank_values=True):
-        if name == "host":
-            nodes.extend(_nodes(value))
-        else:
-            address = _with_option(address, name, value)
+    try:
+        for name, value in parse_qsl(query, keep_blank_values=True):
+            if name == "host":
+                nodes.extend(_nodes(value))
+            else:
+                address = _with_option(address, name, value)
+    except ProgrammingError:
+        if "@" in query or "password=" in query:  # The option may be a piece of the password.
+            raise ProgrammingError(
+                "invalid option in the URL; check the options, and percent-encode the password"
+            ) from None
+        raise
     return replace(address, nodes=tuple(dict.fromkeys(nodes))) if nodes else address
 
 
@@ -271,16 +311,22 @@ def database_name(path: str) -> str:
     return name
 
 
-def default_url(database: str) -> str:
-    """Return RAFTSQL_URL with its database replaced."""
-    return with_database(os.environ.get("RAFTSQL_URL", ""), database)
+def to_url(address: ConnInfo) -> str:
+    """Return the URL that `parse` resolves to `address`. It includes the password."""
+    first, *others = address.nodes
+    options = ({"host": ",".join(others)} if others else {}) | changed_options(address)
+    user, password = (quote(options.pop(name, ""), safe="") for name in ("user", "password"))
+    login = f"{user}:{password}@" if user else ""
+    path = "" if address.database == routing.MAIN else address.database
+    query = urlencode(options, safe=":,/")
+    return f"{SCHEME}://{login}{first}/{path}?{query}".removesuffix("?")
 
 
-def with_database(url: str, database: str) -> str:
-    """Return a URL with its database replaced."""
-    location, mark, query = url.strip().partition("?")
-    authority = location.split("://", 1)[-1].partition("/")[0]
-    return f"{SCHEME}://{authority}/{database}{mark}{query}"
+def changed_options(address: ConnInfo) -> dict[str, Any]:
+    """Return the options that differ from their defaults, except for `host`."""
+    default = ConnInfo()
+    values = {name: getattr(address, name) for name in _OPTIONS if name != "host"}
+    return {name: value for name, value in values.items() if value != getattr(default, name)}
 
 
 _FILE: Final = re.compile(r"^[./~]|^file:|^:memory:$|\.(db|db3|sqlite|sqlite3)$", re.IGNORECASE)
@@ -300,10 +346,11 @@ def _nodes(text: Any) -> tuple[str, ...]:
 def _node(text: str) -> str:
     match = _HOST.match(text.strip())
     if match is None or not _has_valid_labels(match[1] or match[2]):
-        raise ProgrammingError(f"invalid address: {text!r}; expected host:port or [ipv6]:port")
+        shown = re.sub(r":.*", ":…", text)  # This may be user:password, without its host.
+        raise ProgrammingError(f"invalid address: {shown!r}; expected host:port or [ipv6]:port")
     port = int(match[3] or PORT)
     if not 0 < port < 65536:
-        raise ProgrammingError(f"invalid port in address: {text!r}; expected 1 to 65535")
+        raise ProgrammingError(f"invalid port for {match[1] or match[2]}; expected 1 to 65535")
     return f"[{match[1]}]:{port}" if match[1] else f"{match[2]}:{port}"
 
 

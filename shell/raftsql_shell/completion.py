@@ -22,7 +22,7 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
 from raftsql_common.tokens import BEGIN_MODES, KEYWORDS, SEMICOLON, TokenKind, tokenize
-from raftsql_driver.conninfo import LEVELS
+from raftsql_driver.conninfo import LEVELS, to_url
 from raftsql_shell import commands
 from raftsql_shell.formats import MODES
 from raftsql_shell.output import expand_path
@@ -81,8 +81,8 @@ class SchemaCache:
         from raftsql_driver import OperationalError, connect
 
         options: dict[str, Any] = {"consistency": "stale", "timeout": READ_SECONDS}
-        options["password"] = self._client.address.password or None
-        with closing(connect(self._client.url, autocommit=True, **options)) as connection:
+        url = to_url(self._client.address)
+        with closing(connect(url, autocommit=True, **options)) as connection:
             try:
                 rows = connection.execute(COLUMNS).fetchall()
             except OperationalError:

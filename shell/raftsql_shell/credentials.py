@@ -6,45 +6,37 @@ shell history. So the URL may name only the user, and the password is read from 
 
 from __future__ import annotations
 
-import os
 import sys
+from contextlib import suppress
 from dataclasses import replace
-from urllib.parse import parse_qsl, quote, urlencode
 
-from raftsql_driver.conninfo import SCHEME, ConnInfo, parse
+from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_driver.errors import ProgrammingError
 
 
-def expand_url(url: str | None) -> str | None:
-    """Add the credentials, database and options of RAFTSQL_URL to a HOST:PORT that it lists.
+def _select_nodes(url: str | None) -> ConnInfo:
+    """Parse a URL. A plain HOST:PORT that RAFTSQL_URL lists selects that node of its cluster.
 
-    Any other URL is returned unchanged, so the credentials never go to an unlisted address.
+    The credentials of RAFTSQL_URL never go to an address that it doesn't list.
     """
-    default = os.environ.get("RAFTSQL_URL", "").strip()
-    if not url or not default or any(character in url for character in "/@?"):
-        return url
-    try:
-        nodes, cluster = parse(url).nodes, parse(default)
-    except ProgrammingError:
-        return url  # The caller reports an invalid `url`, and doesn't need RAFTSQL_URL.
-    if not set(nodes) <= set(cluster.nodes):
-        return url
-    login = f"{quote(cluster.user, safe='')}:{quote(cluster.password, safe='')}"
-    options = parse_qsl(default.partition("?")[2], keep_blank_values=True)
-    # These two options would send requests to other nodes.
-    query = urlencode([option for option in options if option[0] not in ("host", "replica")])
-    return f"{SCHEME}://{login}@{','.join(nodes)}/{cluster.database}?{query}"
+    address = parse(url)
+    if url and not any(character in url for character in "/@?"):
+        with suppress(ProgrammingError):  # An address doesn't need a valid RAFTSQL_URL.
+            cluster = parse(None)
+            if set(address.nodes) <= set(cluster.nodes):
+                return replace(cluster, nodes=address.nodes, replica="")
+    return address
 
 
 def parse_and_prompt(url: str | None) -> ConnInfo:
-    """Expand and parse a URL, and prompt for the password if the URL names a user without one.
+    """Parse a URL, and prompt for the password if the URL names a user without one.
 
     There is no prompt unless standard input is a terminal, so scripts never block.
 
     Raises:
         ProgrammingError: The URL is invalid, or the input ended at the prompt.
     """
-    address = parse(expand_url(url))
+    address = _select_nodes(url)
     if not address.user or address.password or not sys.stdin.isatty():
         return address
     import getpass  # Imported here to keep startup fast.

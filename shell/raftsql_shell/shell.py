@@ -17,15 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
-from raftsql_driver.conninfo import (
-    ConnInfo,
-    consistency_level,
-    database_name,
-    default_url,
-    with_database,
-)
+from raftsql_driver.conninfo import ConnInfo, consistency_level, database_name, to_url
 from raftsql_driver.sql.dumps import DumpLoader
-from raftsql_shell.credentials import expand_url, parse_and_prompt
+from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted, plan_tree
 from raftsql_shell.output import CommandError, Output, fold, format_error, pluralize, reason
 from raftsql_shell.statements import (
@@ -62,24 +56,19 @@ class Client:
     ) -> None:
         self.parameters: dict[str, Any] = {}
         self._statement_timeout: float | None = None
-        self._open(url, parse_and_prompt(url), consistency, timeout)
+        self._open(parse_and_prompt(url), consistency, timeout)
 
-    def _open(
-        self, url: str | None, address: ConnInfo, consistency: str | None, timeout: float | None
-    ) -> None:
+    def _open(self, address: ConnInfo, consistency: str | None, timeout: float | None) -> None:
         from raftsql_driver import connect  # Imported here because `--help` does not need it.
 
-        url = expand_url(url)
         self.connection: Connection = connect(
-            url,
-            password=address.password or None,
+            to_url(address),
             autocommit=True,
             consistency=None if consistency is None else consistency_level(consistency),
             timeout=timeout,
             statement_timeout=self._statement_timeout,
             application_name="raftsql-shell",
         )
-        self.url = url
         self.address: ConnInfo = address
 
     @property
@@ -95,7 +84,6 @@ class Client:
         """
         old, options = self.connection, dict(parse_qsl(url.partition("?")[2]))
         self._open(
-            url,
             parse_and_prompt(url),
             None if "consistency" in options else old.consistency,
             None if "timeout" in options else old.timeout,
@@ -105,8 +93,7 @@ class Client:
     def use(self, database: str) -> None:
         """Switch to another database as the same user. If that fails, keep the connection."""
         old, name = self.connection, database_name(database)
-        url = default_url(name) if self.url is None else with_database(self.url, name)
-        self._open(url, replace(self.address, database=name), old.consistency, old.timeout)
+        self._open(replace(self.address, database=name), old.consistency, old.timeout)
         old.close()
 
     def set_statement_timeout(self, seconds: float) -> None:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_driver.conninfo import LEVELS, parse, tls_context
+from raftsql_driver.conninfo import LEVELS, ConnInfo, parse, tls_context, to_url
 from raftsql_driver.errors import InterfaceError, ProgrammingError
 from tests.support.certificates import Authority
 
@@ -23,7 +23,6 @@ def _no_default(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("url", "nodes"),
     [
-        ("", ("127.0.0.1:4001",)),
         ("raftsql://", ("127.0.0.1:4001",)),
         ("raftsql://db", ("db:4001",)),
         ("raftsql://db:5/", ("db:5",)),
@@ -97,9 +96,69 @@ def test_default_url_comes_from_environment(monkeypatch: pytest.MonkeyPatch) -> 
     assert parse("other:8").nodes == ("other:8",)
 
 
+REAL = "raftsql://root:secret@real:7/shop?sslrootcert=ca.crt&timeout=3"
+
+
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
+        ("raftsql://", REAL),
+        ("raftsql:///orders", REAL.replace("shop", "orders")),
+        ("raftsql://?timeout=4", REAL.replace("=3", "=4")),
+        ("raftsql://ada@/", REAL.replace("root:secret", "ada")),
+    ],
+)
+def test_url_without_node_overrides_parts_of_environment(
+    monkeypatch: pytest.MonkeyPatch, url: str, expected: str
+) -> None:
+    monkeypatch.setenv("RAFTSQL_URL", REAL)
+    assert parse(url) == parse(expected)
+
+
+@pytest.mark.parametrize(
+    ("url", "host"), [(None, "a"), ("raftsql://", "a"), ("a", None), ("raftsql://?host=a", None)]
+)
+def test_named_node_takes_nothing_from_environment(
+    monkeypatch: pytest.MonkeyPatch, url: str | None, host: str | None
+) -> None:
+    monkeypatch.setenv("RAFTSQL_URL", REAL)
+    assert parse(url, {"host": host}) == ConnInfo(nodes=("a:4001",))
+
+
+@pytest.mark.parametrize("value", ["", "postgres://a/"])
+def test_error_names_invalid_variable(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    monkeypatch.setenv("RAFTSQL_URL", value)
+    with pytest.raises(ProgrammingError, match="RAFTSQL_URL"):
+        parse(None)
+
+
+def test_rejects_database_name_in_place_of_url() -> None:
+    with pytest.raises(ProgrammingError, match="raftsql:///orders"):
+        parse("orders", {"host": "a"})
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "raftsql://a:1/",
+        "raftsql://a%40b:p%2F%3F%2B%20@[::1]:1/orders?host=b:2,c:3&sslrootcert=/my+ca%26.crt",
+        "raftsql://a:1/?timeout=2.5&autocommit=False&isolation_level=READ+COMMITTED",
+    ],
+)
+def test_to_url_reverses_parse(url: str) -> None:
+    assert to_url(parse(url)) == url
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("", "the URL is empty"),
+        (" ", "the URL is empty"),
+        ("raftsql://:5000/", "invalid address"),
+        ("raftsql://me:secret/", "invalid address"),
+        ("raftsql://me:secret?a=b@a:1/", "invalid address"),
+        ("raftsql://me:5?secret=b@a:1/", "percent-encode"),
+        ("raftsql://a:1/?user=me&password=a&secret", "percent-encode"),
         ("http://a:1/", "use raftsql://"),
         ("raftql://a:1/", "use raftsql://"),
         ("raftsql://a:x/", "host:port"),
