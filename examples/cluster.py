@@ -1,11 +1,13 @@
 """Provides a cluster for the examples.
 
-If `RAFTSQL_URL` is not set, a temporary cluster is started.
+If `EXAMPLE_URL` is not set, a temporary cluster is started. `RAFTSQL_URL` is ignored, because it
+often names a real database.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -17,7 +19,7 @@ from contextlib import contextmanager
 @contextmanager
 def cluster() -> Iterator[str]:
     """Yield a cluster's URL. A temporary cluster is stopped and deleted on exit."""
-    configured_url = os.environ.get("RAFTSQL_URL")
+    configured_url = os.environ.get("EXAMPLE_URL")
     if configured_url:
         yield configured_url
         return
@@ -40,3 +42,8 @@ def cluster() -> Iterator[str]:
         finally:
             process.terminate()
             process.wait()
+
+
+def without_password(url: str) -> str:
+    """Return a URL for display. Its options are left out too, as one may be the password."""
+    return re.sub(r"(?<=://).*@", "", url.partition("?")[0])

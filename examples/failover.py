@@ -36,7 +36,7 @@ def insert(connection: raftsql.Connection, number: int, seconds: float) -> int:
 
 
 def main() -> None:
-    os.environ.pop("RAFTSQL_URL", None)  # Never kill a node of a real cluster.
+    os.environ.pop("EXAMPLE_URL", None)  # Never kill a node of a real cluster.
     with cluster() as url, raftsql.connect(url, autocommit=True) as connection:
         connection.execute("CREATE TABLE tick(n INTEGER)")
         leader = status(status(url)["leader_address"])

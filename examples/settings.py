@@ -2,7 +2,7 @@
 
     python -m examples.settings               # one writer, and one reader on each node
 
-With RAFTSQL_URL set, you can also run these commands from separate terminals:
+With EXAMPLE_URL set, you can also run these commands from separate terminals:
 
     python -m examples.settings watch
     python -m examples.settings set limit 20  # prints a bookmark
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
+import os
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
@@ -59,7 +60,7 @@ class Setting(NamedTuple):
 class Settings:
     """A client of the configuration store."""
 
-    def __init__(self, url: str | None = None) -> None:
+    def __init__(self, url: str) -> None:
         self.connection = raftsql.connect(url, autocommit=True, consistency="session")
 
     def create(self) -> None:
@@ -177,7 +178,9 @@ def main() -> None:
         with cluster() as url:
             demo(url, options.changes)
         return
-    settings = Settings()
+    if "EXAMPLE_URL" not in os.environ:
+        parser.error("this command needs a running cluster; put its URL in EXAMPLE_URL")
+    settings = Settings(os.environ["EXAMPLE_URL"])
     settings.create()
     if options.command == "set":
         settings.put(options.key, options.value)

@@ -142,7 +142,7 @@ def report(connection: raftsql.Connection) -> None:
 
 
 def main() -> None:
-    """Run the queue on the cluster in RAFTSQL_URL, or on a temporary cluster."""
+    """Run the queue on the cluster in EXAMPLE_URL, or on a temporary cluster."""
     parser = argparse.ArgumentParser("examples.tasks", description="Run a task queue.")
     parser.add_argument("--tasks", type=int, default=200)
     parser.add_argument("--workers", type=int, default=4)

@@ -23,12 +23,12 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route
 
-from examples.cluster import cluster
+from examples.cluster import cluster, without_password
 from raftsql.sqlalchemy import run_async_transaction
 
 SEATS = 100
 
-engine = create_async_engine("raftsql+aio://")  # connects to RAFTSQL_URL
+engine = create_async_engine("raftsql+aio://")  # connects to RAFTSQL_URL, which main() sets
 write_sessions = async_sessionmaker(engine, expire_on_commit=False)
 
 # The seat map may be slightly out of date, but always includes this process's own bookings. Reads
@@ -172,7 +172,7 @@ def main() -> None:
     port = parser.parse_args().port
     with cluster() as url:
         os.environ["RAFTSQL_URL"] = url
-        print(f"cluster  {url}\npage     http://127.0.0.1:{port}/", flush=True)
+        print(f"cluster  {without_password(url)}\npage     http://127.0.0.1:{port}/", flush=True)
         uvicorn.run(app, port=port, log_level="warning")
 
 

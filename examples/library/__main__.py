@@ -13,7 +13,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from examples.cluster import cluster
+from examples.cluster import cluster, without_password
 
 TITLES = ("Dune", "Emma", "Momo", "Ulysses")
 
@@ -44,9 +44,9 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=8000)
     port = parser.parse_args().port
     with cluster() as url:
-        os.environ |= {"RAFTSQL_URL": url, "DJANGO_SETTINGS_MODULE": "examples.library.settings"}
+        os.environ |= {"EXAMPLE_URL": url, "DJANGO_SETTINGS_MODULE": "examples.library.settings"}
         seed_database()
-        print(f"cluster  {url}\npage     http://127.0.0.1:{port}/", flush=True)
+        print(f"cluster  {without_password(url)}\npage     http://127.0.0.1:{port}/", flush=True)
         command = [sys.executable, "-m", "gunicorn", "--workers=4", f"--bind=127.0.0.1:{port}"]
         subprocess.run([*command, "--log-level=warning", "examples.library.wsgi"], check=False)
 

@@ -1,5 +1,7 @@
 """Django settings for the library example."""
 
+import os
+
 SECRET_KEY = "insecure-example-key"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "examples.library.views"
@@ -7,10 +9,11 @@ STATIC_URL = "static/"
 USE_TZ = True
 
 DATABASES = {
-    # NAME defaults to RAFTSQL_URL. Each request is one transaction, so that RetryMiddleware can
-    # run the request again after a conflict or a failover.
+    # Each request is one transaction, so that RetryMiddleware can run the request again after a
+    # conflict or a failover.
     "default": {
         "ENGINE": "raftsql.django",
+        "NAME": os.environ["EXAMPLE_URL"],
         "ATOMIC_REQUESTS": True,
         "CONN_MAX_AGE": None,
         # Requests are serializable, and don't hold the write lock while the view runs.
@@ -19,6 +22,7 @@ DATABASES = {
     # The same database, read from the connected node. Results may be slightly out of date.
     "replica": {
         "ENGINE": "raftsql.django",
+        "NAME": os.environ["EXAMPLE_URL"],
         "CONN_MAX_AGE": None,
         "OPTIONS": {"consistency": "stale"},
         "TEST": {"MIRROR": "default"},

@@ -30,10 +30,11 @@ def start() -> Iterator[Start]:
     started: list[subprocess.Popen[str]] = []
 
     def start_example(name: str, *flags: str, url: str = "") -> subprocess.Popen[str]:
-        environment = {n: v for n, v in os.environ.items() if not n.startswith("RAFTSQL_")}
+        environment = {n: v for n, v in os.environ.items() if n != "EXAMPLE_URL"}
+        environment["RAFTSQL_URL"] = "unusable://"  # The examples must ignore it.
         process = subprocess.Popen(
             [sys.executable, "-m", f"examples.{name}", *flags],
-            cwd=ROOT, env=environment | ({"RAFTSQL_URL": url} if url else {}),
+            cwd=ROOT, env=environment | ({"EXAMPLE_URL": url} if url else {}),
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
             start_new_session=True,
         )  # fmt: skip

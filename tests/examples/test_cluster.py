@@ -14,6 +14,7 @@ from tests.support.ports import free_port
 
 pytest.importorskip("sqlalchemy")
 
+from examples.cluster import without_password
 from tests.examples.conftest import Start
 from tests.support.nodes import raftsql
 from tests.support.waiting import wait_until
@@ -83,3 +84,8 @@ def test_web_example_serves_until_interrupted(start: Start) -> None:
     assert process.returncode == 0, output
     assert "Traceback" not in output
     assert raftsql("status", "--url", url).returncode == 3
+
+
+@pytest.mark.parametrize("url", ["raftsql://ada:se@cret@a:1/", "raftsql://a:1/?password=se@cret"])
+def test_displayed_url_has_no_password(url: str) -> None:
+    assert without_password(url) == "raftsql://a:1/"
