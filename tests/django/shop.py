@@ -20,7 +20,12 @@ from django.urls import path
 
 settings.configure(
     DATABASES={
-        "default": {"ENGINE": "raftsql.django", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}
+        "default": {
+            "ENGINE": "raftsql.django",
+            "NAME": "raftsql://",
+            "ATOMIC_REQUESTS": True,
+            "CONN_MAX_AGE": None,
+        }
     },
     MIDDLEWARE=[
         "raftsql.django.RetryMiddleware",

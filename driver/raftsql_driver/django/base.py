@@ -9,12 +9,10 @@ themselves.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Final
-from urllib.parse import urlencode
 
 from django import VERSION
 from django.core.exceptions import ImproperlyConfigured
@@ -29,13 +27,14 @@ from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
 import raftsql_driver as Database
 from raftsql_common.tokens import literal
-from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
+from raftsql_driver.conninfo import URL_VARIABLE, ConsistencyLevel, IsolationLevel, parse, to_url
 from raftsql_driver.django.barrier import current_block
 from raftsql_driver.django.compiler.long_lists import pack_long_lists
 from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
 from raftsql_driver.django.schema.editor import DatabaseSchemaEditor
 from raftsql_driver.django.schema.introspection import DatabaseIntrospection
+from raftsql_driver.django.target import url_and_options
 from raftsql_driver.django.transactions import ManagedTransactions
 from raftsql_driver.django.validation import DatabaseValidation
 from raftsql_driver.errors import OutcomeUnknown
@@ -52,10 +51,6 @@ for _name, _parse in {
 }.items():
     Database.register_converter(_name, sqlite.decoder(_parse))
 Database.register_converter("bool", b"1".__eq__)
-
-_BACKEND_OPTIONS: Final = ("transaction_mode", "init_command")
-"""The keys of `OPTIONS` that the backend handles itself. All other keys are passed to the
-driver."""
 
 _BATCH_ROWS: Final = 500
 """The number of objects per statement at which a round trip is negligible."""
@@ -223,23 +218,8 @@ class DatabaseClient(BaseDatabaseClient):
         The URL is passed in the environment, because other users of the machine can see command
         lines.
         """
-        url = settings_dict["NAME"] or os.environ.get("RAFTSQL_URL") or "raftsql://"
-        options = urlencode(driver_options(settings_dict))
-        if options:
-            url += ("&" if "?" in url else "?") + options
-        return [cls.executable_name, *parameters], {"RAFTSQL_URL": url}
-
-
-def driver_options(settings_dict: dict[str, Any]) -> dict[str, Any]:
-    """Return the driver options for an entry in `DATABASES`."""
-    if settings_dict["HOST"] or settings_dict["PORT"]:
-        raise ImproperlyConfigured(
-            'raftsql does not support the HOST and PORT settings; use "NAME":'
-            ' "raftsql://host:port,host:port/" instead'
-        )
-    login = {"user": settings_dict["USER"], "password": settings_dict["PASSWORD"]}
-    options = {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
-    return {name: value for name, value in options.items() if name not in _BACKEND_OPTIONS}
+        url = to_url(parse(*url_and_options(settings_dict)))
+        return [cls.executable_name, *parameters], {URL_VARIABLE: url}
 
 
 class _ErrorWrapper(DatabaseErrorWrapper):
@@ -315,10 +295,11 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
                 f" configured to {mode!r}. Use one of {modes}, or None."
             )
         self.transaction_mode = mode and mode.upper()
+        url, options = url_and_options(self.settings_dict)
         return {
-            "url": self.settings_dict["NAME"] or None,
+            "url": url,
             "detect_types": Database.PARSE_DECLTYPES | Database.PARSE_COLNAMES,
-            **driver_options(self.settings_dict),
+            **options,
             # Django does its own check for connections that are shared between threads.
             "check_same_thread": False,
             "autocommit": True,
@@ -412,6 +393,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     def is_usable(self) -> bool:
         """Return whether a node responds. The driver fails over to another node if necessary."""
+        if self.connection is None:  # The next query connects.
+            return True
         try:
             self.connection._ping()
         except Database.Error:
