@@ -1,4 +1,4 @@
-"""Starts single-node clusters and resets databases, for an application's tests.
+"""Starts, selects and resets the databases for an application's tests.
 
 The pytest fixtures and the Django test runner use this module. Starting a cluster requires
 `raftsql[server]`.
@@ -9,10 +9,21 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
+
+from raftsql_driver.conninfo import (
+    TARGET_OPTIONS,
+    URL_VARIABLE,
+    ConnInfo,
+    changed_options,
+    parse,
+    to_url,
+)
+from raftsql_driver.errors import ProgrammingError
+from raftsql_driver.redirect import hook, mapping
 
 if TYPE_CHECKING:
     from raftsql_driver.connection.blocking import Connection
@@ -50,6 +61,33 @@ def single_node_cluster(directory: Path) -> Iterator[str]:
             yield url
         finally:
             cluster.terminate()
+
+
+def without_target(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that only affect a connection's behavior, such as its isolation level."""
+    return {name: value for name, value in options.items() if name not in TARGET_OPTIONS}
+
+
+@contextmanager
+def diverted(test_url_for: Callable[[ConnInfo], str]) -> Iterator[None]:
+    """Make RAFTSQL_URL and every redirect lead to a test database, also in child processes."""
+
+    def divert(url: str | None) -> str:
+        real = ConnInfo(nodes=())
+        with suppress(ProgrammingError):  # Tests don't need a valid RAFTSQL_URL.
+            real = parse(url)
+        return to_url(parse(test_url_for(real), without_target(changed_options(real))))
+
+    redirects, variable = hook.installed(), os.environ.get(URL_VARIABLE)
+    mapping.apply({path: divert(url) for path, url in redirects.items()})
+    os.environ[URL_VARIABLE] = divert(None)
+    try:
+        yield
+    finally:
+        mapping.apply(redirects)
+        os.environ.pop(URL_VARIABLE, None)
+        if variable is not None:
+            os.environ[URL_VARIABLE] = variable
 
 
 RESET_TIMEOUT_S: Final = 300.0

@@ -10,13 +10,32 @@ from pathlib import Path
 
 import pytest
 
+from raftsql_driver.redirect import mapping
+
 pytestmark = pytest.mark.e2e
 
 TESTS = """
+import subprocess, sys
+from sqlite3 import connect
+
 import pytest
 import raftsql
 
 seen = set()
+
+
+@pytest.fixture(scope="session")
+def application():
+    return raftsql.connect(autocommit=True)
+
+
+def test_application_uses_test_cluster(application, raftsql_url):
+    assert application.consistency == "quorum"
+    application.execute("CREATE TABLE a(x)")
+    connect("app.db").execute("CREATE TABLE b(x)")
+    child = "import sqlite3; sqlite3.connect('app.db').execute('CREATE TABLE c(x)')"
+    subprocess.run([sys.executable, "-c", child], check=True)
+    raftsql.connect(raftsql_url).execute("SELECT * FROM a, b, c")
 
 
 @pytest.mark.parametrize("name", ["one", "two"])
@@ -44,15 +63,17 @@ def test_cluster_is_shared(raftsql_cluster):
 
 
 def test_each_test_gets_clean_database(tmp_path: Path) -> None:
+    real = "raftsql://app:secret@127.0.0.1:1/orders?consistency=quorum&connect_timeout=5"
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "RAFTSQL_URL": real}
+    mapping.export({str(tmp_path / "app.db"): real}, environment)  # As `raftsql run` does.
     (tmp_path / "test_program.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir", str(tmp_path)]
     plugin = ["-p", "raftsql_driver.pytest_plugin", "-p", "no:cacheprovider"]
     done = subprocess.run(
         [*command, *plugin, "--basetemp", str(tmp_path / "temp"), str(tmp_path)],
-        capture_output=True, text=True, timeout=90, cwd=tmp_path,
-        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True, text=True, timeout=90, cwd=tmp_path, env=environment,
     )  # fmt: skip
-    assert re.search(r"^3 passed", done.stdout, re.MULTILINE), done.stdout + done.stderr
+    assert re.search(r"^4 passed", done.stdout, re.MULTILINE), done.stdout + done.stderr
     node = int((tmp_path / "temp" / "raftsql0" / "node1" / "lock").read_text())
     with pytest.raises(ProcessLookupError):  # The cluster stops when the pytest session ends.
         os.kill(node, 0)

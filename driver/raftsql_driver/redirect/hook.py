@@ -83,6 +83,11 @@ def install(urls: dict[str, str]) -> None:
     _placeholders.update(filter(is_placeholder, map(canonical, urls)))
 
 
+def installed() -> dict[str, str]:
+    """Return the cluster URL for each redirected path."""
+    return _urls.copy()
+
+
 def _redirecting(original: Any) -> Any:
     @functools.wraps(original)
     def connect(database: Any, *args: Any, **kwargs: Any) -> Any:

@@ -50,9 +50,15 @@ def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
     urls = validate(mapping.items())
     for message in ignored_files(urls):
         warnings.warn(message, RuntimeWarning, stacklevel=2)
-    hook.install(urls)
-    export(urls, os.environ)
+    apply(urls)
     atexit.register(_warn_if_written, LocalFiles(urls))
+
+
+def apply(urls: dict[str, str]) -> None:
+    """Add or change redirects, in this process and in its future children."""
+    if urls:
+        hook.install(urls)
+        export(urls, os.environ)
 
 
 def _warn_if_written(files: LocalFiles) -> None:

@@ -20,7 +20,9 @@ def _install_redirects() -> None:
         return
     # Load the hook by its path, because raftsql may not be installed in this environment.
     path = os.path.join(os.path.dirname(_DIRECTORY), "hook.py")
-    hook = ModuleType("raftsql_redirect_hook")
+    # If it is, the driver must find this instance, so that it can change the redirects.
+    name = "raftsql_driver.redirect.hook"
+    hook = sys.modules[name] = ModuleType(name)
     SourceFileLoader(hook.__name__, path).exec_module(hook)
     hook.install(json.loads(os.environ.get(hook.VARIABLE, "{}")))
 
