@@ -122,10 +122,3 @@ def test_serializable_reads_stay_in_their_transaction(local):
         with local.isolated(""), transaction.atomic():
             local.cursor().execute("SELECT a FROM t FOR UPDATE")
             assert local.connection.in_transaction
-
-
-def test_test_runner_ignores_replica(local, monkeypatch):
-    monkeypatch.setitem(local.settings_dict["TEST"], "NAME", None)
-    url = local.creation._create_test_db(verbosity=0, autoclobber=True)
-    local.creation._destroy_test_db(url, verbosity=0)
-    assert "replica" not in local.settings_dict["OPTIONS"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 pytest.importorskip("django")
 
 import raftsql
+from raftsql_driver.django import creation as creation_module
 from raftsql_driver.testing import PAUSE_TIMEOUT_MS
 from tests.django import models
 from tests.support.admin_cluster import AdminCluster
@@ -27,6 +30,68 @@ def tables(url: str) -> set[str]:
         ).fetchall()
         connection.close()
     return {name for (name,) in found}
+
+
+@pytest.fixture(autouse=True)
+def _restore_settings(database: Any) -> Iterator[None]:
+    saved = [(entry, dict(entry)) for entry in connections.settings.values()]
+    yield
+    creation_module._diversion.close()
+    database.creation._real_settings = {}
+    for entry, values in saved:
+        entry.update(values)
+
+
+@pytest.mark.parametrize(
+    "real",
+    [
+        {"NAME": "raftsql://", "OPTIONS": {"host": "127.0.0.1:1"}},
+        {"NAME": "orders", "HOST": "127.0.0.1", "PORT": 1, "USER": "app", "PASSWORD": "secret"},
+        {"NAME": "raftsql://real/", "OPTIONS": {"sslrootcert": "ca.crt", "replica": "node1"}},
+        {"NAME": None},
+    ],
+)
+def test_connection_keeps_nothing_of_real_target(
+    database: Any, nodes: AdminCluster, real: dict[str, Any]
+) -> None:
+    settings = database.settings_dict
+    settings.update(real, TEST=settings["TEST"] | {"NAME": nodes.url})
+    before = dict(settings)
+    database.creation.create_test_db(verbosity=0)
+    assert "auth_user" in tables(nodes.url)
+    assert (settings["USER"], settings["PASSWORD"], settings["OPTIONS"]) == ("", "", {})
+    database.creation.destroy_test_db(real["NAME"], verbosity=0)
+    assert settings == before
+    assert "RAFTSQL_URL" not in os.environ
+
+
+def test_destroying_never_empties_real_database(database: Any, nodes: AdminCluster) -> None:
+    """If two aliases share one dict, Django restores NAME before it destroys the second."""
+    models.create()
+    database.creation.destroy_test_db(verbosity=0)
+    assert "bank_account" in tables(nodes.url)
+
+
+def test_mirror_of_unused_alias_has_no_database(database: Any) -> None:
+    connections["near"].creation.set_as_test_mirror(database.settings_dict)
+    with pytest.raises(ImproperlyConfigured):
+        connections["near"].ensure_connection()
+
+
+def test_rejects_test_url_without_node(database: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(database.settings_dict["TEST"], "NAME", "raftsql:///tests")
+    with pytest.raises(ImproperlyConfigured, match="TEST"):
+        database.creation.create_test_db(verbosity=0)
+
+
+def test_log_omits_password(
+    database: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    url = "raftsql://ci:secret@127.0.0.1:1/?connect_timeout=0.1"
+    monkeypatch.setitem(database.settings_dict["TEST"], "NAME", url)
+    with pytest.raises(raftsql.OperationalError, match="its own login"):
+        database.creation.create_test_db(verbosity=2)
+    assert "raftsql://ci@127.0.0.1:1/" in capsys.readouterr().err
 
 
 def test_non_test_database_is_not_emptied(
@@ -56,8 +121,10 @@ def test_named_cluster_is_emptied_before_and_after_tests(
         creation.create_test_db(verbosity=0)
 
 
-@pytest.mark.parametrize("name", ["test_raftsql://db:4001/_py312", "raftsql://db:4001/_gw0"])
-def test_starts_temporary_cluster_for_name_derived_by_pytest_django(
+@pytest.mark.parametrize(
+    "name", ["test_raftsql://db:4001/_py312", "raftsql://db:4001/_gw0", "shop_test"]
+)
+def test_starts_temporary_cluster_for_plain_or_derived_name(
     database: Any, nodes: AdminCluster, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setitem(database.settings_dict["TEST"], "NAME", name)

@@ -51,7 +51,13 @@ def create_django_package(session: Session) -> None:
     (session.directory / "shop" / "settings.py").write_text(
         'INSTALLED_APPS = ["django.contrib.sessions"]\nMIDDLEWARE = []\n'
     )
-    session.hooks["django-admin"] = lambda _, line: line.replace("django-admin", "python -m django")
+
+    def run_with_both_settings(_: Session, line: str) -> str:
+        line = line.replace("django-admin", "python -m django")
+        url = "raftsql://127.0.0.1:4001/main?host=127.0.0.1:4002"
+        return f"{line} && DATABASE_URL='{url}' {line} --settings url_settings"
+
+    session.hooks["django-admin"] = run_with_both_settings
 
 
 def local_node(session: Session) -> None:

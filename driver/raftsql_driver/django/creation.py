@@ -4,6 +4,9 @@ By default, each test database is a separate cluster, so tests need no permissio
 The test runner starts a single node in a temporary directory and stops it afterwards.
 `TEST["NAME"]` selects an existing database instead. To protect real data, that database must be
 empty or carry the marker of an earlier test run.
+
+The settings of a test connection keep nothing of the real target. They keep only the options that
+affect behavior. RAFTSQL_URL and the redirects lead to the test databases too.
 """
 
 from __future__ import annotations
@@ -17,10 +20,21 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.creation import BaseDatabaseCreation
 
-from raftsql_driver.conninfo import parse
-from raftsql_driver.testing import RESET_TIMEOUT_S, clean, is_clean, single_node_cluster
+from raftsql_driver.connection.blocking import connect
+from raftsql_driver.conninfo import ConnInfo, changed_options, names_node, parse
+from raftsql_driver.django.target import url_and_options
+from raftsql_driver.errors import OperationalError
+from raftsql_driver.testing import (
+    RESET_TIMEOUT_S,
+    clean,
+    diverted,
+    is_clean,
+    single_node_cluster,
+    without_target,
+)
 
 TEST_APPLICATION_ID: Final = int.from_bytes(b"test")
 """The `application_id` that marks a database as a test database. The test runner may drop the
@@ -30,6 +44,22 @@ _DERIVED_NAME: Final = re.compile(r"^test_|_gw\d+$")
 """A pattern for the `TEST["NAME"]` values that pytest-django derives from the configured URL, to
 give each parallel process its own database. A derived name doesn't refer to any cluster."""
 
+_diversion: Final = ExitStack()
+"""Restores RAFTSQL_URL and the redirects, which all aliases share."""
+
+
+def _locations(address: ConnInfo) -> set[tuple[str, str]]:
+    return {(node, address.database) for node in address.nodes}
+
+
+def _test_url_for(address: ConnInfo) -> str:
+    """Return the test database that has replaced a database, or else that of the default alias."""
+    aliases = sorted(connections.settings, key=lambda alias: alias != DEFAULT_DB_ALIAS)
+    entries = [connections.settings[alias] for alias in aliases]
+    tested = [entry for entry in entries if "REPLACES" in entry["TEST"]]
+    matching = [entry for entry in tested if entry["TEST"]["REPLACES"] & _locations(address)]
+    return str((matching or tested)[0]["NAME"])
+
 
 class DatabaseCreation(BaseDatabaseCreation):
     """Creates and destroys the test databases of a connection."""
@@ -38,12 +68,17 @@ class DatabaseCreation(BaseDatabaseCreation):
         super().__init__(connection)
         self._clusters: dict[str, ExitStack] = {}
         """The clusters that this object has started, by URL."""
+        self._real_settings: dict[str, Any] = {}
 
     @property
     def _configured_url(self) -> str | None:
         """The URL of the existing cluster to use, or None to start a temporary cluster."""
-        name: str | None = self.connection.settings_dict["TEST"]["NAME"]
-        return None if name and _DERIVED_NAME.search(name) else name
+        name = str(self.connection.settings_dict["TEST"]["NAME"])
+        if "://" not in name or _DERIVED_NAME.search(name):
+            return None
+        if not names_node(name):
+            raise ImproperlyConfigured('TEST["NAME"] names no node; use raftsql://host:port/name')
+        return name
 
     def test_db_signature(self) -> tuple[str, ...]:
         """Return a key that identifies the test database.
@@ -68,8 +103,9 @@ class DatabaseCreation(BaseDatabaseCreation):
         return url
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
-        self._disable_local_reads()
         url = self._get_test_db_name()
+        if keepdb and verbosity and not self._configured_url:
+            self.log('This test database is temporary. To keep it, set TEST["NAME"] to a URL.')
         with closing(self._connect(url)) as connection:
             (application_id,) = connection.execute("PRAGMA application_id").fetchone()
             if application_id != TEST_APPLICATION_ID:
@@ -82,24 +118,61 @@ class DatabaseCreation(BaseDatabaseCreation):
                 connection.execute(f"PRAGMA application_id = {TEST_APPLICATION_ID}")
             elif not keepdb:
                 clean(connection)
+        self._real_settings = self._real_settings or dict(self.connection.settings_dict)
+        self._switch_to(url)
         return url
 
     def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
-        self._disable_local_reads()
-        super().set_as_test_mirror(primary_settings_dict)
+        settings, primary = self.connection.settings_dict, primary_settings_dict["TEST"]
+        if "REPLACES" in primary:
+            self._switch_to(primary_settings_dict["NAME"])
+            settings["TEST"]["CLONES"] = primary.get("CLONES", {})
+        else:  # No test uses the primary, so it still names the real database.
+            self.connection.close()
+            settings["NAME"] = ""
 
-    def _disable_local_reads(self) -> None:
-        """Remove the `replica` option, whose directory doesn't belong to the test cluster."""
-        self.connection.settings_dict["OPTIONS"].pop("replica", None)
+    def setup_worker_connection(self, _worker_id: int) -> None:
+        self._switch_to(self.get_test_db_clone_settings(str(_worker_id))["NAME"])
+
+    def _switch_to(self, url: str) -> None:
+        """Replace the connection's target with a test database.
+
+        The state is kept in the settings, because Django passes only those to a spawned worker.
+        """
+        self.connection.close()
+        settings = self.connection.settings_dict
+        _diversion.close()  # The settings may refer to the real RAFTSQL_URL.
+        # Tests need no real database, so NAME may be missing.
+        old = parse(*url_and_options(settings)) if settings["NAME"] else ConnInfo(nodes=())
+        replaces = settings["TEST"].get("REPLACES", set()) | _locations(old)
+        settings.update(
+            dict.fromkeys(("HOST", "PORT", "USER", "PASSWORD"), ""),
+            NAME=url,
+            OPTIONS=without_target(changed_options(old) | settings["OPTIONS"]),
+            TEST=settings["TEST"] | {"REPLACES": replaces},
+        )
+        _diversion.enter_context(diverted(_test_url_for))
+
+    def destroy_test_db(
+        self,
+        old_database_name: str | None = None,
+        verbosity: int = 1,
+        keepdb: bool = False,
+        suffix: str | None = None,
+    ) -> None:
+        super().destroy_test_db(old_database_name, verbosity, keepdb, suffix)
+        if suffix is None:
+            self.connection.settings_dict.update(self._real_settings)
+            self._real_settings = {}
+            _diversion.close()
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
-        cluster = self._clusters.pop(test_database_name, None)
-        if cluster is not None:
+        if cluster := self._clusters.pop(test_database_name, None):
             cluster.close()
-            return
-        with closing(self._connect(test_database_name)) as connection:
-            clean(connection)
-            connection.execute("PRAGMA application_id = 0")
+        elif test_database_name == self._configured_url:  # NAME may be the real one again.
+            with closing(self._connect(test_database_name)) as connection:
+                clean(connection)
+                connection.execute("PRAGMA application_id = 0")
 
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
         """Start another cluster with a copy of the data, for one worker of `test --parallel`."""
@@ -117,6 +190,14 @@ class DatabaseCreation(BaseDatabaseCreation):
         settings: dict[str, Any] = self.connection.settings_dict
         return settings | {"NAME": settings["TEST"]["CLONES"][str(suffix)]}
 
+    def _get_database_display_str(self, verbosity: int, database_name: str) -> str:
+        """Describe a test database without its password."""
+        return str(super()._get_database_display_str(verbosity, parse(database_name)))
+
     def _connect(self, url: str) -> Any:
-        params = self.connection.get_connection_params()
-        return self.connection.get_new_connection(params | {"url": url})
+        """Connect with nothing but the URL, because the settings may describe the real target."""
+        try:
+            return connect(url, autocommit=True)
+        except OperationalError as error:
+            error.add_note('A URL in TEST["NAME"] must include its own login and TLS options.')
+            raise
