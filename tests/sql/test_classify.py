@@ -42,6 +42,8 @@ def test_classifies_transaction_control_in_every_spelling(
             "use SELECT name FROM sqlite_schema, or the shell's .tables or .databases command",
         ),
         ("grant select ON t TO joe", "run `raftsql user grant`"),
+        ("CREATE DATABASE orders", "run `raftsql database create NAME`"),
+        ("drop database orders", "run `raftsql database drop NAME`"),
         ("FOO", "start with SELECT, INSERT, UPDATE, DELETE or CREATE"),
     ],
 )
