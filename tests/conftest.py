@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from hypothesis import HealthCheck, settings
 
+from raftsql.server.settings import SETTINGS
 from raftsql.storage import journal
 from raftsql_common import scram
 from tests.support import incidents
@@ -26,6 +27,10 @@ pytest_plugins = ["tests.support.leftovers", "tests.support.tiers", "tests.suppo
 
 MAX_WORKERS = 12
 """Every worker collects all tests, so more workers would add memory use but little speed."""
+
+# The developer's environment may name a real cluster.
+for variable in ("RAFTSQL_URL", "RAFTSQL_CONFIG", *(setting.variable for setting in SETTINGS)):
+    os.environ.pop(variable, None)
 
 # Always cache bytecode. Otherwise each node compiles 400 modules, which triples its startup time.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
