@@ -150,7 +150,7 @@
           ansible.builtin.copy:
             content: |
               export PATH={{ local | quote }}/venv/bin:"$PATH"
-              export RAFTSQL_URL='raftsql://root:{{ password }}@{{ nodes }}/?{{ tls }}'
+              export RAFTSQL_URL='raftsql://root:{{ password }}@{{ location }}'
             dest: "{{ local }}/admin.env"
             mode: "600"
           vars:
@@ -347,13 +347,13 @@
             Metrics: {{ inventory_hostname }} serves them on {{ settings.monitoring_http }}, without a login.
             To change that address, set raftsql_monitoring_listen.
           - "Applications need a copy of certs/ca.crt, and the password in {{ local }}/app-password."
-          - "Driver: raftsql.connect('raftsql://app@{{ nodes }}/?{{ tls }}', password=password)"
+          - "Driver: raftsql.connect('raftsql://app@{{ location }}', password=password)"
           - >-
-            SQLAlchemy: create_engine('raftsql://app@/?host={{ addresses | join('&host=') }}&{{ tls }}',
+            SQLAlchemy: create_engine('raftsql://app@{{ location }}',
             connect_args={'password': password})
           - >-
             Django: DATABASES = {'default': {'ENGINE': 'raftsql.django',
-            'NAME': 'raftsql://{{ nodes }}/?{{ tls }}', 'USER': 'app', 'PASSWORD': password}}
+            'NAME': 'raftsql://{{ location }}', 'USER': 'app', 'PASSWORD': password}}
 
     - name: Report the renewed and the expiring certificates
       ansible.builtin.debug: {msg: "{{ renewal.stdout_lines }}"}

@@ -8,7 +8,8 @@ host: "{{ inventory_hostname | regex_replace('^(.*:.*)$', '[\\1]') }}"
 addresses: >-
   {{ groups.raftsql | map('regex_replace', '^(.*:.*)$', '[\1]')
      | map('regex_replace', '$', ':4001') | list }}
-nodes: "{{ addresses | join(',') }}"
+location: >-
+  {{ addresses[0] }}/?{{ 'host=' ~ addresses[1:] | join(',') ~ '&' if addresses[1:] else '' }}{{ tls }}
 tls: "sslrootcert={{ local | urlencode }}/certs/ca.crt"
 
 # A name is never bound, because a server may resolve its own name to 127.0.1.1.
