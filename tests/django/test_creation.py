@@ -74,6 +74,7 @@ def test_destroying_never_empties_real_database(database: Any, nodes: AdminClust
 
 def test_mirror_of_unused_alias_has_no_database(database: Any) -> None:
     connections["near"].creation.set_as_test_mirror(database.settings_dict)
+    connections["near"].creation.setup_worker_connection(1)
     with pytest.raises(ImproperlyConfigured):
         connections["near"].ensure_connection()
 

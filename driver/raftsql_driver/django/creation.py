@@ -132,7 +132,8 @@ class DatabaseCreation(BaseDatabaseCreation):
             settings["NAME"] = ""
 
     def setup_worker_connection(self, _worker_id: int) -> None:
-        self._switch_to(self.get_test_db_clone_settings(str(_worker_id))["NAME"])
+        if self.connection.settings_dict["NAME"]:  # A mirror may have no database.
+            self._switch_to(self.get_test_db_clone_settings(str(_worker_id))["NAME"])
 
     def _switch_to(self, url: str) -> None:
         """Replace the connection's target with a test database.
