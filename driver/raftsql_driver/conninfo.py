@@ -350,7 +350,7 @@ def _node(text: str) -> str:
         raise ProgrammingError(f"invalid address: {shown!r}; expected host:port or [ipv6]:port")
     port = int(match[3] or PORT)
     if not 0 < port < 65536:
-        raise ProgrammingError(f"invalid port for {match[1] or match[2]}; expected 1 to 65535")
+        raise ProgrammingError(f"invalid port in address: {text!r}; expected 1 to 65535")
     return f"[{match[1]}]:{port}" if match[1] else f"{match[2]}:{port}"
 
 
