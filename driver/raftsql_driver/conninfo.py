@@ -306,7 +306,8 @@ def _apply_url(base: ConnInfo, text: str) -> ConnInfo:
 def database_name(path: str) -> str:
     """Return the database that a URL's path selects. Raises ProgrammingError if it is invalid."""
     name = path or routing.MAIN
-    if problem := routing.name_error(name):
+    shown = re.sub(r".*@|=.*", "…", name)  # A malformed URL may put its password here.
+    if problem := routing.name_error(shown):
         raise ProgrammingError(problem)
     return name
 
@@ -346,7 +347,7 @@ def _nodes(text: Any) -> tuple[str, ...]:
 def _node(text: str) -> str:
     match = _HOST.match(text.strip())
     if match is None or not _has_valid_labels(match[1] or match[2]):
-        shown = re.sub(r":.*", ":…", text)  # This may be user:password, without its host.
+        shown = re.sub(r"([:=]).*", r"\1…", text)  # This may be user:password, or a libpq string.
         raise ProgrammingError(f"invalid address: {shown!r}; expected host:port or [ipv6]:port")
     port = int(match[3] or PORT)
     if not 0 < port < 65536:

@@ -156,6 +156,8 @@ def test_to_url_reverses_parse(url: str) -> None:
         (" ", "the URL is empty"),
         ("raftsql://:5000/", "invalid address"),
         ("raftsql://me:secret/", "invalid address"),
+        ("host=a user=me password=secret", "invalid address"),
+        ("raftsql://me@a:1/orders&password=secret", "invalid database name"),
         ("raftsql://me:secret?a=b@a:1/", "invalid address"),
         ("raftsql://me:5?secret=b@a:1/", "percent-encode"),
         ("raftsql://a:1/?user=me&password=a&secret", "percent-encode"),
