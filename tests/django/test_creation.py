@@ -65,6 +65,14 @@ def test_connection_keeps_nothing_of_real_target(
     assert "RAFTSQL_URL" not in os.environ
 
 
+def test_url_option_never_leads_to_real_database(database: Any, nodes: AdminCluster) -> None:
+    settings = database.settings_dict
+    settings.update(NAME="", OPTIONS={"url": nodes.url})
+    database.creation.set_as_test_mirror({"NAME": "raftsql://test/", "TEST": {"REPLACES": set()}})
+    with pytest.raises(ImproperlyConfigured, match="OPTIONS"):
+        database.ensure_connection()
+
+
 def test_destroying_never_empties_real_database(database: Any, nodes: AdminCluster) -> None:
     """If two aliases share one dict, Django restores NAME before it destroys the second."""
     models.create()

@@ -60,6 +60,7 @@ def test_settings_select_target(entry: dict[str, Any], url: str) -> None:
         ({"NAME": "ada:secret@a"}, "NAME"),
         ({"NAME": REAL, "HOST": "a"}, "HOST"),
         ({"NAME": "main", "PORT": 5}, "PORT"),
+        ({"NAME": "raftsql://test/", "OPTIONS": {"url": REAL}}, "OPTIONS"),
     ],
 )
 def test_error_names_setting(entry: dict[str, Any], setting: str) -> None:

@@ -30,6 +30,8 @@ def url_and_options(settings: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         raise ImproperlyConfigured("NAME is a URL; remove HOST and PORT, or set NAME to a database")
     if port and not host:
         raise ImproperlyConfigured("PORT is set without HOST; set both")
+    if "url" in settings["OPTIONS"]:  # It would override NAME, also in tests.
+        raise ImproperlyConfigured('OPTIONS["url"] is not supported; put the URL in NAME')
     login = {"user": settings["USER"], "password": settings["PASSWORD"]}
     options = {key: value for key, value in login.items() if value} | settings["OPTIONS"]
     others = options.get("host") or []
