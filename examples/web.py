@@ -28,12 +28,8 @@ from raftsql.sqlalchemy import run_async_transaction
 
 SEATS = 100
 
-engine = create_async_engine("raftsql+aio://")  # connects to RAFTSQL_URL, which main() sets
-write_sessions = async_sessionmaker(engine, expire_on_commit=False)
-
-# The seat map may be slightly out of date, but always includes this process's own bookings. Reads
-# at the `session` level go to the connected node, and work even without a leader.
-read_sessions = async_sessionmaker(engine.execution_options(consistency="session"))
+write_sessions = async_sessionmaker(expire_on_commit=False)
+read_sessions = async_sessionmaker()
 
 
 class Base(DeclarativeBase):
@@ -117,7 +113,12 @@ async def handle_database_error(request: Request, error: Exception) -> Response:
 
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
-    """Create the tables on startup, and close the connections on shutdown."""
+    """Connect and create the tables on startup, and close the connections on shutdown."""
+    engine = create_async_engine("raftsql+aio://", connect_args={"url": os.environ["EXAMPLE_URL"]})
+    write_sessions.configure(bind=engine)
+    # The seat map may be slightly out of date, but always includes this process's own bookings.
+    # Reads at the `session` level go to the connected node, and work even without a leader.
+    read_sessions.configure(bind=engine.execution_options(consistency="session"))
     async with engine.begin() as connection:
         await connection.run_sync(Base.metadata.create_all)
     await run_async_transaction(write_sessions, create_seats)
@@ -171,7 +172,7 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=8000)
     port = parser.parse_args().port
     with cluster() as url:
-        os.environ["RAFTSQL_URL"] = url
+        os.environ["EXAMPLE_URL"] = url
         print(f"cluster  {without_password(url)}\npage     http://127.0.0.1:{port}/", flush=True)
         uvicorn.run(app, port=port, log_level="warning")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections import Counter
@@ -41,6 +42,22 @@ def is_serving(port: int) -> bool:
         return send(port, "GET", "/seats")[0] == 200
     except OSError:
         return False
+
+
+def test_imported_application_ignores_raftsql_url(
+    nodes: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`uvicorn examples.web:app` starts the application without `main()`."""
+    from examples import web
+
+    async def serve() -> None:
+        async with web.lifespan(web.app):
+            pass
+
+    monkeypatch.setenv("RAFTSQL_URL", nodes.url)
+    monkeypatch.delenv("EXAMPLE_URL", raising=False)
+    with pytest.raises(KeyError, match="EXAMPLE_URL"):
+        asyncio.run(serve())
 
 
 def test_bookings_match_responses_during_failover(cluster: Cluster, start: Start) -> None:
