@@ -29,10 +29,10 @@ from typing import IO, Any, Final
 import apsw
 
 from raftsql.backup import rules
-from raftsql.backup.archive import (
+from raftsql.backup.archive import Archive
+from raftsql.backup.archive_format import (
     ENCRYPTED_EXTENSION,
     MARKER_EXTENSION,
-    Archive,
     ArchiveError,
     BaseBackup,
     Marker,

@@ -14,7 +14,8 @@ from tempfile import gettempdir
 
 import msgspec
 
-from raftsql.backup.archive import Archive, ArchiveFile, Marker, is_forgotten, is_own
+from raftsql.backup.archive import Archive
+from raftsql.backup.archive_format import ArchiveFile, Marker, is_forgotten, is_own
 from raftsql.backup.encryption import Identity
 from raftsql.backup.files import Destination, temporary_file
 from raftsql.backup.rules import has_conflict_marker

@@ -20,8 +20,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from raftsql.backup.archive import (
-    Archive,
+from raftsql.backup.archive import Archive
+from raftsql.backup.archive_format import (
     ArchiveError,
     ArchiveFile,
     BaseBackup,

@@ -12,7 +12,7 @@ from typing import Final, Literal
 import msgspec
 from blake3 import blake3
 
-from raftsql.backup.archive import ENCRYPTED_EXTENSION
+from raftsql.backup.archive_format import ENCRYPTED_EXTENSION
 from raftsql.backup.files import BackupFileError
 from raftsql_common import routing
 from raftsql_common.backup_label import check_format

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftsql.backup import rules
-from raftsql.backup.archive import ArchiveFile, BaseBackup, Marker
+from raftsql.backup.archive_format import ArchiveFile, BaseBackup, Marker
 from raftsql.backup.files import Destination
 from raftsql.backup.listing import Listing
 

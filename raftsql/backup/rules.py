@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
-from raftsql.backup.archive import (
-    Archive,
+from raftsql.backup.archive import Archive
+from raftsql.backup.archive_format import (
     ArchiveFile,
     BaseBackup,
     Marker,

@@ -4,8 +4,8 @@ The name of every archive file ends with three fields and an extension:
 
     DESCRIPTION-PROFILE-DIGEST-MAC.log        or .base, followed by .age if the file is encrypted
 
-DESCRIPTION states the cluster and the log positions (see `archive`). DIGEST is the SHA-256 of the
-stored bytes. MAC is the HMAC-SHA-256 of the rest of the name, truncated to 128 bits. The MAC
+DESCRIPTION states the cluster and the log positions (see `archive_format`). DIGEST is the SHA-256
+of the stored bytes. MAC is the HMAC-SHA-256 of the rest of the name, truncated to 128 bits. The MAC
 therefore covers both the contents of a file and its place in the log.
 
 Because these fields are in the name, a listing can be authenticated without downloading or

@@ -29,7 +29,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftsql.backup import encryption, files, manifest
-from raftsql.backup.archive import ENCRYPTED_EXTENSION
+from raftsql.backup.archive_format import ENCRYPTED_EXTENSION
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.backup_files import download, local_path, write_backup
 from raftsql.storage.files import Files

@@ -23,7 +23,8 @@ from blake3 import blake3
 
 from raftsql.auth import secret
 from raftsql.backup import encryption, files, manifest
-from raftsql.backup.archive import ENCRYPTED_EXTENSION, ArchiveError, PointInTime
+from raftsql.backup.archive import PointInTime
+from raftsql.backup.archive_format import ENCRYPTED_EXTENSION, ArchiveError
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.archive import (
     ArchiveChoice,

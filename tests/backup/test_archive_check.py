@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from raftsql.backup import rules
-from raftsql.backup.archive import ArchiveError, BaseBackup, Marker
+from raftsql.backup.archive_format import ArchiveError, BaseBackup, Marker
 from raftsql.backup.files import Directory
 from raftsql.cli import archive as cli
 from raftsql.engine.lineage import Lineage

@@ -11,7 +11,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from raftsql.backup.archive import ArchiveError
+from raftsql.backup.archive_format import ArchiveError
 from raftsql.cli import archive as cli
 from raftsql.cli.main import main
 from raftsql.engine import lineage

@@ -15,7 +15,9 @@ import apsw
 import pytest
 
 from raftsql.auth.secret import decrypt_with
-from raftsql.backup.archive import END_OF_TIME_MS, ArchiveError, newest_writes
+from raftsql.backup.archive import END_OF_TIME_MS
+from raftsql.backup.archive_format import ArchiveError
+from raftsql.backup.logged_writes import newest_writes
 from raftsql.backup.manifest import decode_manifest
 from raftsql.cli import archive
 from raftsql.engine.files.restore import inspect

@@ -27,9 +27,10 @@ from raftsql.api.console.schema import SCHEMA_QUERIES
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.status import printable_line
 from raftsql.auth.authenticator import CallRejected
-from raftsql.backup.archive import ArchiveError, LoggedWrite, newest_writes
+from raftsql.backup.archive_format import ArchiveError
 from raftsql.backup.archiver import Archiver
 from raftsql.backup.encryption import IdentityRequired
+from raftsql.backup.logged_writes import LoggedWrite, newest_writes
 from raftsql.replica.database import JobCancelled
 from raftsql.session.metrics import shortened
 from raftsql.sql.normalize import normalize

@@ -14,7 +14,8 @@ import pytest
 from pyrage.x25519 import Identity
 
 from raftsql.api.console import admin
-from raftsql.backup.archive import Archive, Segment, SegmentContent
+from raftsql.backup.archive import Archive
+from raftsql.backup.archive_format import Segment, SegmentContent
 from tests.support.archive import archive_flags
 from tests.support.console import SECONDS, Browser, abort_connections, served
 from tests.support.waiting import until

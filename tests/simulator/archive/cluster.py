@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from raftsql.backup.archive import ArchiveError
+from raftsql.backup.archive_format import ArchiveError
 from raftsql.backup.archiver import Archiver, Problem
 from raftsql.backup.backups import BackupError, Backups
 from raftsql.backup.files import Directory, StoredFile

@@ -6,7 +6,8 @@ from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
-from raftsql.backup.archive import Archive, ArchiveError, PointInTime
+from raftsql.backup.archive import Archive, PointInTime
+from raftsql.backup.archive_format import ArchiveError
 from raftsql.engine.lineage import Lineage
 from raftsql.replica.write_queue.proposer import Proposer
 

@@ -18,7 +18,8 @@ from typing import Final
 from unittest.mock import AsyncMock, patch
 
 from raftsql.backup import rules
-from raftsql.backup.archive import ArchiveError, BaseBackup, PointInTime, Segment, archive_files
+from raftsql.backup.archive import PointInTime
+from raftsql.backup.archive_format import ArchiveError, BaseBackup, Segment, archive_files
 from raftsql.backup.files import StoredFile
 from raftsql.cli import archive as cli
 from raftsql.engine import lineage
