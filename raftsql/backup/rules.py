@@ -2,6 +2,20 @@
 
 These functions use no clock and no I/O. A node cannot read an encrypted archive, so they decide
 everything from the names of files, and from the lineage of the leader's log.
+
+The invariant of expiry is that a file stays unless it is certain that no restore of a point within
+the retention period needs it, in any history. Normally, the period starts at the newest base backup
+that is older than the period, and everything before that backup expires. The invariant implies five
+exceptions:
+
+1. A clock may have jumped, so a base backup has only the age that `_ages` can prove.
+2. This history may be a copy, whose original needs the files that they share. Nothing expires
+   during a conflict, or before an original has had the time to report one.
+3. A history that `raftsql recover` has abandoned has points within the period until the period
+   starts after the recovery. Its files, and the markers before the recovery, stay until then.
+4. A restore finds the files of a history through a marker, so the leader's own marker stays.
+5. Only older markers identify the files of forgotten timelines. While a base backup is among those,
+   no marker expires because of its age.
 """
 
 from __future__ import annotations
