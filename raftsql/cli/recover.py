@@ -104,9 +104,9 @@ def _recover(
         print(f"  entry {index} restores the whole database from a file")
         if missing is not None:
             print(f"  the restore file is missing; the node cannot continue without {missing}")
-    others = [other for other in others if other.node_id in other.newest_membership().members]
-    left_out = _describe_others(decode_catalog(database.metadata), others)
-    for each in (database, *others):
+    joined = [other for other in others if other.node_id in other.newest_membership().members]
+    left_out = _describe_others(decode_catalog(database.metadata), joined)
+    for each in (database, *joined):
         if each.outdated_reason:
             name = "main" if each is database else each.cluster_id
             print(f"  database {name} has stopped with this error: {each.outdated_reason}")
@@ -126,7 +126,9 @@ def _recover(
     if not confirmed:
         print("nothing was changed; run the command again with --yes to apply this plan")
         return 0
-    for other in others:
+    for each in (*others, database):
+        each.leave_peers()
+    for other in joined:
         other.force_membership(_reduced(other.newest_membership(), {other.node_id: wanted[me]}))
     database.force_membership(_reduced(current, wanted))
     print(f"recovered. Start node {me} as usual; it is the only voter until other nodes join")

@@ -1,9 +1,12 @@
 """The handshake between nodes.
 
 Every stream and call begins with the caller's `PeerHello`, which the receiver validates before it
-reads anything else. The receiver rejects a node that has a different cluster ID or protocol
-version, a node that is too old for the cluster version, and a node that has lost its data
+reads anything else. The receiver rejects a node that has a different cluster ID, recovery or
+protocol version, a node that is too old for the cluster version, and a node that has lost its data
 directory. A node that doesn't belong to a cluster yet uses `introduce` and `join` to find one.
+
+A recovered node may be a copy, so it can't give the old members its address. They learn of their
+removal only if they find it at an address that they already have, where it has replaced a member.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ class NodeInfo:
     node: NodeId
     identity: str
     """The unique ID of the node's data directory."""
+    recovery: int = 0
+    """The ID of the cluster's last `raftsql recover`."""
     process_token: str = field(default_factory=secrets.token_hex, repr=False, compare=False)
     """A random value that tells this process from one that runs on a copy of the directory."""
     fingerprint: str
@@ -62,6 +67,7 @@ class NodeInfo:
             cluster=self.cluster,
             node=self.node,
             identity=self.identity,
+            recovery=self.recovery,
             fingerprint=self.fingerprint,
             address=self.address,
             target=target,
@@ -96,6 +102,14 @@ def removed_message(node: NodeId) -> str:
     )
 
 
+def separated_message(me: NodeInfo, hello: wire.PeerHello) -> str:
+    return (
+        f"`raftsql recover` has separated the nodes at {hello.address} and {me.address}. If it ran"
+        " on a copy, stop the copy, and restart the nodes that it has stopped. Otherwise move the"
+        " data directory of the node that was left out aside, and let it join the recovered node"
+    )
+
+
 def check_member(
     me: NodeInfo, hello: wire.PeerHello, membership: Membership, cluster_version: int
 ) -> None:
@@ -118,6 +132,9 @@ def check_member(
             f"expected node {hello.target} at this address, but found node {me.node};"
             " check the member's address"
         )
+    if hello.recovery != me.recovery:
+        is_removed = hello.node in membership.removed
+        raise HandshakeRejected(separated_message(me, hello), removed=is_removed)
     if hello.node in membership.removed:
         raise HandshakeRejected(removed_message(hello.node), removed=True)
     member = membership.members.get(hello.node)

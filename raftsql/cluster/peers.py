@@ -19,7 +19,7 @@ import msgspec
 
 from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.cluster.file_transfer import FileTransfer
-from raftsql.cluster.handshake import introduce, join, unless_rejected
+from raftsql.cluster.handshake import introduce, join, separated_message, unless_rejected
 from raftsql.cluster.leader_proxy import wait_until_no_quorum
 from raftsql.cluster.peer_links import PeerLinks
 from raftsql.cluster.settings import ClusterSettings
@@ -83,6 +83,8 @@ class Peers:
         self._is_started = False
         self.has_known_leader = False
         """Whether this process has ever known a leader."""
+        self.removal_notice = ""
+        """The message with which a member has told this node of its removal, if any."""
         self.observers: list[ServerObserver] = []
         self.releases: dict[NodeId, Release] = {}
         """The release of this node, and of each other node as of its last handshake."""
@@ -267,9 +269,10 @@ class Peers:
 
     async def _find_others(self) -> None:
         """Discover the members' addresses through --join, in case every address has changed."""
-        requests = (introduce(address, self._me) for address in self._bootstrap.join_addresses)
+        me = self._me
+        requests = (introduce(address, me) for address in self._bootstrap.join_addresses)
         for peer in await asyncio.gather(*map(unless_rejected, requests)):
-            if peer is not None and peer.cluster == self._me.cluster:
+            if peer is not None and (peer.cluster, peer.recovery) == (me.cluster, me.recovery):
                 self._record_address(peer.node, Member(peer.address, peer.identity))
 
     # Called by the links.
@@ -282,7 +285,8 @@ class Peers:
 
     def rejected(self, node: NodeId, reason: str, *, removed: bool) -> None:
         log.warning("cannot connect to node %d: %s", node, reason)
-        if removed:
+        if removed and node in self._group.membership.members:
+            self.removal_notice = reason
             self.deliver(node, [Removed(self._group.term)])
 
     # Called by the peer service.
@@ -309,6 +313,7 @@ class Peers:
             cluster=me.cluster,
             node=me.node,
             identity=me.identity,
+            recovery=me.recovery,
             address=me.address,
             fingerprint=me.fingerprint,
             expects=self._bootstrap.expects,
@@ -331,6 +336,9 @@ class Peers:
         if hello.cluster not in (0, cluster):
             reason = f"the node belongs to cluster {hello.cluster:x}, not to cluster {cluster:x}"
             return wire.JoinResponse(reason=reason)
+        if hello.recovery != self._me.recovery:
+            # A new node may have been redirected by mistake, and then tries its other addresses.
+            return wire.JoinResponse(reason=separated_message(self._me, hello), retry=True)
         # Use the committed membership. If an uncommitted entry were truncated after the node was
         # accepted, the node would wait for it forever.
         membership = self._group.committed_membership

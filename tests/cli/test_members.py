@@ -536,5 +536,9 @@ def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
     # If a lost member returns after all, it learns that it was removed.
     nodes[2].start()
     nodes[2].wait_for(lambda s: s["role"] == "removed", "the removal")
+    # It can't know whether the survivor is a copy, so the advice covers both cases.
+    advice = raftsql("status", "--url", nodes[2].url).stdout
+    assert "stop the copy" in advice
+    assert "stop it" not in advice
     fresh = cluster.node("--join", survivor.address).start().wait_until_ready()
     assert rows(fresh.url, "SELECT x FROM t") == [(1,), (2,)]

@@ -78,6 +78,23 @@ def test_outdated_node_can_be_the_survivor(
     stores.datadir.close()
 
 
+def test_separates_database_that_node_has_not_finished_joining(tmp_path: Path) -> None:
+    """It can't be recovered, but a copy of it must not join the original's cluster either."""
+    main_stores, other = opened(tmp_path / "main"), opened(tmp_path / "other")
+    for stores, numbers in ((main_stores, (1, 2, 3)), (other, (2, 3))):
+        members = Membership({number: Member(f"n{number}:1", f"d{number}") for number in numbers})
+        stores.journal.save(HardState(1, 0), [Entry(1, 2, EntryKind.MEMBERSHIP, members.encode())])
+    for confirmed in (False, True):
+        databases = StoppedDatabase(main_stores), [StoppedDatabase(other)]
+        _recover(*databases, {1: "n1:1"}, confirmed=confirmed)
+        assert bool(other.datadir.identity.recovery) is confirmed
+    for stores in (main_stores, other):
+        stores.readers.close()
+        stores.machine.close()
+        stores.journal.close()
+        stores.datadir.close()
+
+
 def test_warns_about_unapplied_restore_and_its_missing_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -47,6 +47,7 @@ async def rejection(one: Node) -> tuple[str, bool]:
     ("changes", "keyword"),
     [
         pytest.param({"cluster": 0xBAD}, "cluster bad", id="different cluster"),
+        pytest.param({"recovery": 7}, "raftsql recover", id="different recovery"),
         pytest.param({"identity": "new disk"}, "data directory", id="different data directory"),
         pytest.param({"max_cluster_version": 0}, "cluster version", id="old release"),
     ],

@@ -72,6 +72,10 @@ class StoppedDatabase:
             if kind_of(entry.payload) is CommandKind.RESTORE and (file := restore_file_of(entry)):
                 yield entry.index, missing(self._stores.datadir, file)
 
+    def leave_peers(self) -> None:
+        """Durably stop being a peer of any existing node, because this may be a copy of a disk."""
+        self._stores.datadir.write_recovery(randbits(63) | 1)
+
     def force_membership(self, membership: Membership) -> None:
         """Append `membership` in a new term, which makes this node's log authoritative."""
         journal = self._stores.journal
