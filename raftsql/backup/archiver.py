@@ -170,6 +170,10 @@ class Archiver:
             job.cancel()
         self._database.log.retain_after(None)
 
+    def upload_soon(self) -> None:
+        """Upload the log without waiting for the interval to end."""
+        self._jobs["archive_log"].wake()
+
     def _current(self) -> ArchiveState | None:
         """Return the state, if this node leads and has listed the archive in this term."""
         group, state = self._database.group, self._state
@@ -275,7 +279,8 @@ class Archiver:
         has_more = entries[-1].index < applied.index
         has_writes = any(map(_changes_data, entries))
         is_gap = end.index < state.newest
-        if not (has_writes or has_more or is_gap or len(entries) >= IDLE_ENTRIES):
+        is_due = has_writes or has_more or is_gap or len(entries) >= IDLE_ENTRIES
+        if not (is_due or _changes_members(entries)):
             return False
         content = SegmentContent(
             cluster=self._cluster,
@@ -473,6 +478,11 @@ def _in_timeline(description: str, end: Position, lineage: Lineage) -> str:
 def _is_of_other_build(entry: Entry) -> bool:
     """Return whether another build executed `entry`. A replay may store other values."""
     return entry.kind is EntryKind.COMMAND and build_of(entry.payload) not in (None, build_id())
+
+
+def _changes_members(entries: list[Entry]) -> bool:
+    """Return whether a node may have joined from a snapshot. As leader, it would lack `entries`."""
+    return any(entry.kind is EntryKind.MEMBERSHIP for entry in entries)
 
 
 def _changes_data(entry: Entry) -> bool:

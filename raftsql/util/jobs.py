@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
 from enum import Enum, auto
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple, TypeVar
@@ -85,14 +86,22 @@ class Job:
         self._backoff = 0.0
         self._logged_at: dict[type[BaseException], float] = {}
         self._is_failure_logged = False
+        self._is_woken = asyncio.Event()
         self.task = spawn(self._complete() if pauses is None else self._repeat(pauses))
 
     def cancel(self) -> None:
         self.task.cancel()
 
+    def wake(self) -> None:
+        """End a periodic job's pause. If the job is running, skip the next pause."""
+        self._is_woken.set()
+
     async def _repeat(self, pauses: Iterator[float]) -> None:
         for number, seconds in enumerate(pauses):
-            await asyncio.sleep(seconds)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._is_woken.wait()
+            self._is_woken.clear()
             self.current_run = number
             await self._attempt(self._step)
 

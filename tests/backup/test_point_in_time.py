@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 from argparse import Namespace
 from contextlib import closing
 from pathlib import Path
@@ -13,13 +14,17 @@ import pytest
 from pyrage.x25519 import Identity
 
 import raftsql
+from raftsql.backup.archive_format import Segment
+from raftsql.backup.files import Directory
+from raftsql.backup.listing import all_files
 from raftsql.cli import database
 from tests.backup.tenants import url_of
 from tests.backup.test_commands import PairWriter
 from tests.databases.hosts import query
 from tests.support.admin_cluster import AdminCluster, query_file
 from tests.support.archive import archive_flags, write_key_file
-from tests.support.nodes import Node, wait_until_archived
+from tests.support.nodes import Cluster, Node, wait_until_archived
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -190,3 +195,23 @@ def test_reports_invalid_recovery_target(tmp_path: Path) -> None:
             result = nodes.run(*arguments, *key_flag(tmp_path))
             assert result.code != 0
             assert message in result.err
+
+
+def test_archives_idle_log_as_soon_as_node_joins(cluster: Cluster, tmp_path: Path) -> None:
+    """A node that joins from a snapshot lacks the entries, and may lead before the next upload."""
+    config = tmp_path / "node.toml"
+    config.write_text("archive_interval_seconds = 3600\n")
+    first = cluster.node("--config", str(config), *key_flag(tmp_path)).start().wait_until_ready()
+    # The archiver's first run must find a leader, because the next one is an hour later.
+    config.write_text(f'{config.read_text()}archive_to = "{tmp_path / "archive"}"\n')
+    assert first.process is not None
+    first.process.send_signal(signal.SIGHUP)
+    status = first.wait_for(lambda s: s["archive"] and s["archive"]["timeline"], "the first run")
+    before = status["applied_index"]
+    cluster.node("--join", first.address, "--learner").start()
+
+    def is_archived() -> bool:
+        files = all_files(Directory(tmp_path / "archive"), first.status()["cluster"])
+        return any(isinstance(file, Segment) and file.last > before for file in files)
+
+    wait_until(is_archived, "a segment with the new member")

@@ -38,6 +38,14 @@ async def test_job_has_a_failure_until_it_succeeds(error: BaseException) -> None
 
 
 @on_virtual_clock
+async def test_wake_ends_one_pause() -> None:
+    job = Jobs().repeat("test", Mock(return_value=None), 100)
+    job.wake()
+    await asyncio.sleep(99)
+    assert job.successes == 1
+
+
+@on_virtual_clock
 async def test_step_without_work_is_not_a_success() -> None:
     job = Jobs().repeat("test", Mock(side_effect=[Outcome.NOT_DUE, None]), 1)
     await asyncio.sleep(2.5)

@@ -23,6 +23,7 @@ from raftsql.backup.archiver import Archiver, Problem
 from raftsql.backup.backups import BackupError, Backups
 from raftsql.backup.files import Directory, StoredFile
 from raftsql.backup.signing import ArchiveKey
+from raftsql.raft.membership import UpdateMember
 from raftsql.replica.database import StoppedDatabase
 from raftsql.replica.files.compaction import LogLimits
 from raftsql.sql.commands import CommandKind, Done, Statement, encode
@@ -338,16 +339,28 @@ class Cluster:
         self.store.deliver()
 
     async def compact(self) -> None:
-        compaction = self._solo.replica_loop.log_compaction
-        compaction.limits, compaction.archived = LogLimits(tail_entries=0), None
-        log, journal = self._solo.database.log, self._solo.replica_loop.stores.journal
-        await log.compact()
-        await until(lambda: journal.base.index == log.base_index)
-        self.ledger.add_hole(self.ledger.archived_ms, "compacted before it was archived")
+        """Keep only what the archiver holds back. An outage exceeds the journal's hard limit."""
+        await self.upload_log()
+        await self._discard_log(keep_unarchived=self.is_reachable)
 
     async def replace_node(self) -> None:
-        await self.compact()
+        """Change the members, and continue with a leader that has only received a snapshot."""
+        group = self._solo.database.group
+        change = UpdateMember(group.node_id, f"n{self._clock.now_ms}:1", priority=0)
+        await group.change_membership(change)
+        await self.upload_log()
+        await self._discard_log(keep_unarchived=False)
         await self.restart()
+
+    async def _discard_log(self, *, keep_unarchived: bool) -> None:
+        log, journal = self._solo.database.log, self._solo.replica_loop.stores.journal
+        self._solo.replica_loop.log_compaction.limits = LogLimits(tail_entries=0)
+        if not keep_unarchived:
+            log.retain_after(None)
+        await log.compact()
+        await until(lambda: journal.base.index == log.base_index)
+        if not self.is_reachable:
+            self.ledger.add_hole(self.ledger.archived_ms, "compacted during an outage")
 
     def snapshot(self) -> Snapshot:
         image = self._directory.with_name(f"image-{self._rng.getrandbits(64)}")

@@ -39,6 +39,10 @@ BUGS: Final = {
     "gap after an election": Bug(
         patch.object(Archive, "point_at_time", _overlook_gap_after_election), "wrong restore"
     ),
+    "no upload for a new member": Bug(
+        patch("raftsql.backup.archiver._changes_members", lambda entries: False),
+        "unexplained refusal",
+    ),
     "early timestamp": Bug(
         patch.object(Proposer, "next_log_clock", Proposer.next_clock), "early timestamp"
     ),

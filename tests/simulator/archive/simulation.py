@@ -164,7 +164,9 @@ class Simulation:
         await original.upload_log()
         await original.insert()
         await original.insert()
+        was_down, original.store.is_down = original.store.is_down, True
         await original.compact()
+        original.store.is_down = was_down
 
     async def take_snapshot(self) -> None:
         self._snapshot = self._original.snapshot()
