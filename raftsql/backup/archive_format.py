@@ -77,6 +77,8 @@ class BaseBackup(NamedTuple):
     digest: str
     name: str
     size_bytes: int
+    is_truncated: bool = False
+    """Whether the file is smaller than its name says."""
 
 
 class Segment(NamedTuple):
@@ -246,11 +248,12 @@ def archive_files(files: Iterable[StoredFile]) -> Iterator[ArchiveFile]:
 def _parse_name(file: StoredFile) -> ArchiveFile | None:
     if not (match := _NAME.fullmatch(posixpath.basename(file.name))):
         return None
-    cluster, first, last, term, stamp, suffix, timeline, profile, digest, extension = match.groups()
+    cluster, first, last, term, stamp, suffix, *fields = match.groups()
+    timeline, profile, size, digest, extension = fields
     index, term, clock_ms = int(last), int(term), _parse_stamp(stamp)
     rest = timeline, profile, digest, file.name, file.size_bytes
     if extension == ".base":
-        return BaseBackup(cluster, index, term, clock_ms, *rest)
+        return BaseBackup(cluster, index, term, clock_ms, *rest, file.size_bytes < int(size))
     if extension == MARKER_EXTENSION:
         return Marker(cluster, index, term, clock_ms, bool(suffix), *rest)
     if first:

@@ -101,8 +101,8 @@ class Problem(StrEnum):
         " disks, and set archive_to to a new location"
     )
     LOST_FILES = (
-        "files are missing from the archive, and earlier points may be lost; the leader uploads"
-        " what the latest point needs. Check that nothing else deletes files in archive_to"
+        "archive files are missing or truncated, and earlier points may be lost; the leader uploads"
+        " what the latest point needs. Check that nothing else changes files in archive_to"
     )
     LOST_POINTS = (
         "an earlier base backup is missing, although it had not expired; check that nothing else"

@@ -110,8 +110,11 @@ class Listing:
         self.has_unsigned = False
         self.names = _list_files(destination, "")
         """The files at the top, which are not authenticated."""
-        self.top = self._authentic(self.names)
-        """The base backups and markers of all histories."""
+        top = self._authentic(self.names)
+        self.truncated = [f for f in top if isinstance(f, BaseBackup) and f.is_truncated]
+        """The base backups that count as missing, until they are replaced or expire."""
+        self.top = [file for file in top if file not in self.truncated]
+        """The other base backups, and the markers, of all histories."""
         self.directories = _directories(destination, cluster)
         self.segments: dict[str, list[ArchiveFile]] = {}
         """The segments of all histories, in the directories that were listed so far."""

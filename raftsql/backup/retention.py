@@ -48,7 +48,7 @@ class Retention:
         seen_ms = {base: (now - at) * 1000 for base, at in self._seen_at.items()}
         if expiry := rules.find_expiry(listing.top, state, clock_ms, self._keep_ms, seen_ms):
             # In this order, an interruption leaves neither a false gap nor a file without a marker.
-            self._delete(expiry, bases)
+            self._delete(expiry, bases + listing.truncated)
             if expiry.kept == self._cleared_up_to or self._delete_segments(expiry, listing):
                 self._cleared_up_to = expiry.kept
                 self._delete(expiry, [file for file in listing.top if isinstance(file, Marker)])

@@ -1,12 +1,12 @@
 """Authentication of archive files with the archive key.
 
-The name of every archive file ends with three fields and an extension:
+The name of every archive file ends with four fields and an extension:
 
-    DESCRIPTION-PROFILE-DIGEST-MAC.log        or .base, followed by .age if the file is encrypted
+    DESCRIPTION-PROFILE-SIZE-DIGEST-MAC.log   or .base, followed by .age if the file is encrypted
 
-DESCRIPTION states the cluster and the log positions (see `archive_format`). DIGEST is the SHA-256
-of the stored bytes. MAC is the HMAC-SHA-256 of the rest of the name, truncated to 128 bits. The MAC
-therefore covers both the contents of a file and its place in the log.
+DESCRIPTION states the cluster and the log positions (see `archive_format`). SIZE is the number of
+stored bytes, and DIGEST is their SHA-256. MAC is the HMAC-SHA-256 of the rest of the name,
+truncated to 128 bits. It therefore covers both the contents of a file and its place in the log.
 
 Because these fields are in the name, a listing can be authenticated without downloading or
 decrypting anything. The leader relies on this when it resumes archiving and deletes expired files.
@@ -39,8 +39,8 @@ MAX_KEY_FILE_BYTES: Final = 1 << 20
 
 CREATE_KEY: Final = "openssl rand -hex 32"
 
-SIGNATURE_PATTERN: Final = r"-([0-9a-f]{8})-([0-9a-f]{64})-[0-9a-f]{32}"
-"""A regular expression for the three fields, with groups for PROFILE and DIGEST."""
+SIGNATURE_PATTERN: Final = r"-([0-9a-f]{8})-(\d+)-([0-9a-f]{64})-[0-9a-f]{32}"
+"""A regular expression for the four fields, with groups for PROFILE, SIZE and DIGEST."""
 
 _SIGNED_NAME: Final = re.compile(r"(.*)-([0-9a-f]{32})(\.[a-z.]+)")
 
@@ -103,7 +103,7 @@ class ArchiveKey:
 
     def signed_name(self, description: str, profile: str, file: Path, extension: str) -> str:
         """Return the name under which to store `file`."""
-        start = f"{description}-{profile}-{digest_of(file)}"
+        start = f"{description}-{profile}-{file.stat().st_size}-{digest_of(file)}"
         return f"{start}-{_mac(self._keys[0], start + extension)}{extension}"
 
     def has_signed(self, name: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from time import monotonic
 from unittest.mock import patch
@@ -123,6 +124,34 @@ async def test_reports_loss_of_earlier_base_backup(archived: ArchivedCluster) ->
     for _ in range(2):
         with pytest.raises(ArchiveError, match="earlier base backup"):
             await archived.check()
+
+
+@pytest.mark.parametrize("is_new_leader", [False, True])
+@pytest.mark.parametrize("size", [0, 4_096])
+async def test_replaces_truncated_base_backup(
+    archived: ArchivedCluster, size: int, is_new_leader: bool
+) -> None:
+    last = (await fill(archived))[-1]
+    (base,) = archived.files("*.base")
+    os.truncate(base, size)
+    if is_new_leader:
+        archived.archiver = archived.leader()
+    else:
+        with pytest.raises(ArchiveError, match="truncated"):
+            await archived.check()
+    await archived.send()
+    await archived.check()
+    assert archived.rebuilt(last) == archived.checksums[last]
+    await archived.expire()
+    assert not base.exists()
+
+
+async def test_truncated_base_backup_lets_nothing_expire(archived: ArchivedCluster) -> None:
+    last = (await fill(archived))[-1]
+    await archived.send(copy=True)
+    os.truncate(archived.files("*.base")[-1], 4_096)
+    await archived.expire()
+    assert archived.rebuilt(last) == archived.checksums[last]
 
 
 async def test_replaces_truncated_marker(archived: ArchivedCluster) -> None:
