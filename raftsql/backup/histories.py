@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from tempfile import gettempdir
 
@@ -63,13 +64,21 @@ class Histories:
                         return msgspec.msgpack.decode(path.read_bytes(), type=Lineage)
         return None
 
+    @cached_property
     def latest(self) -> list[Lineage]:
-        """Return the histories that no other history continues, newest term first."""
+        """The histories that no other history continues, newest term first."""
         histories, rest = [], self._files
         while rest:
             histories.append(history := self.read(rest[-1].timeline))
             rest = [file for file in rest if not is_own(file, history)]
         return histories
+
+    def began_with_recover(self, history: Lineage) -> bool:
+        """Return whether `history` has a recovery that no other history shares."""
+        since = [name for name, end in history.ends.items() if end.term > history.recovered_term]
+        others = [{each.timeline, *each.ends} for each in self.latest if each != history]
+        is_shared = any(other.intersection([*since, history.timeline]) for other in others)
+        return history.recovered_term > 0 and not is_shared
 
     def is_unambiguous(self, history: Lineage) -> bool:
         """Return whether all other files are too old to be an alternative to `history`."""

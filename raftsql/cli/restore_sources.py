@@ -9,7 +9,7 @@ import argparse
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from io import BytesIO
 from itertools import count
@@ -28,6 +28,7 @@ from raftsql.backup.archive_format import ENCRYPTED_EXTENSION, ArchiveError
 from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.archive import (
     ArchiveChoice,
+    HistoryNeeded,
     Now,
     OpenArchive,
     Rebuilt,
@@ -38,9 +39,9 @@ from raftsql.cli.archive import (
     list_clusters,
     location_of,
     open_archive,
-    open_root,
     point_at,
     rebuilt_backup,
+    root_of,
     wait_until_archived,
 )
 from raftsql.cli.backup_files import decrypted, local_path, note, showing_size
@@ -189,6 +190,28 @@ class Directory(NamedTuple):
         return backup
 
 
+@dataclass
+class _Archives:
+    """Opens the archives of several databases, so that one error asks for all their histories."""
+
+    choice: ArchiveChoice
+    opened: list[OpenArchive] = field(default_factory=list)
+    questions: list[str] = field(default_factory=list)
+
+    def open(self, location: str, cluster: str | None) -> None:
+        try:
+            self.opened.append(open_archive(location, cluster, self.choice))
+        except HistoryNeeded as error:
+            self.questions += error.questions
+
+    def chosen(self) -> list[OpenArchive]:
+        """Return the archives in the order of `open`, or raise HistoryNeeded."""
+        if self.questions:
+            named = [a.timeline for a in self.opened if a.timeline in self.choice.timelines]
+            raise HistoryNeeded(self.choice.command, self.questions, named)
+        return self.opened
+
+
 class ClusterArchive(NamedTuple):
     """The databases and users that existed at one time, according to the archive of `main`."""
 
@@ -198,7 +221,15 @@ class ClusterArchive(NamedTuple):
 
     def read(self, admin: AdminClient, stack: ExitStack) -> Contents:
         choice = self._wait_if_own(admin)
-        root = open_root(admin, choice)
+        archives = _Archives(choice)
+        location, cluster = root_of(admin, choice)
+        archives.open(location, cluster)
+        if archives.questions:  # Only `main` says which databases exist, so ask about any of them.
+            for entry in archived_databases(location):
+                if self.selection.includes(entry.name):
+                    with suppress(CommandError):
+                        archives.open(location_of(location, entry), entry.id)
+        (root,) = archives.chosen()
         check_unambiguous(root.location, self.choice, self.at_ms)
         if root.database != MAIN:
             raise CommandError(
@@ -229,13 +260,14 @@ class ClusterArchive(NamedTuple):
                 f"the archive also contains {', '.join(sorted(unknown))}, which main did not list"
                 " at that time and which is therefore left out"
             )
-        others = []  # Open them all first, because a choice of history may be needed.
         for entry in main.databases:
             if self.selection.includes(entry.name):
                 with _reading(entry.name, self.selection):
-                    others.append(open_archive(location_of(root.location, entry), entry.id, choice))
-        check_timelines(choice, [opened.timeline for opened in (root, *others)])
-        for opened in others:
+                    archives.open(location_of(root.location, entry), entry.id)
+        every = archives.chosen()
+        check_timelines(choice, [opened.timeline for opened in every])
+        _note_mixed_histories([each for each in every if self.selection.includes(each.database)])
+        for opened in every[1:]:
             with _reading(opened.database, self.selection):
                 add(opened)
         return contents
@@ -310,6 +342,16 @@ def _rebuild(
     origin = Origin(cluster, opened.database, format_time(point.clock_ms))
     name = f"entry {point.entry} of {opened.location}"
     return Backup(rebuilt.path, name, origin, opened.cluster), rebuilt
+
+
+def _note_mixed_histories(archives: list[OpenArchive]) -> None:
+    recovered = ", ".join(each.database for each in archives if each.began_with_recover)
+    others = ", ".join(each.database for each in archives if not each.began_with_recover)
+    if recovered and others:
+        note(
+            f"`raftsql recover` began the history of {recovered}, but not that of {others}; if it"
+            " ran on a copy, this restore mixes the copy's data with the original's"
+        )
 
 
 def _had_users_later(opened: OpenArchive, point: PointInTime) -> bool:

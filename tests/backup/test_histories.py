@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -60,6 +61,13 @@ def branch(archived: ArchivedCluster, *flags: str) -> list[str] | None:
     return [tag for (tag,) in query_file(target / "database.db", "SELECT b FROM t")]
 
 
+def run_suggested(error: str, pattern: str, timeline: str) -> int:
+    """Run the command that a pattern finds in an error, with a timeline for its placeholder."""
+    (command,) = re.findall(pattern, error)
+    with patch("signal.signal"):
+        return main([timeline if word == "ID" else word for word in shlex.split(command)[1:]])
+
+
 def connected(archived: ArchivedCluster) -> cli.OpenArchive:
     """Open the archive as a command does that has no --from."""
     admin = Mock()
@@ -91,6 +99,9 @@ async def test_copy_of_idle_cluster_is_reported_and_kept_apart(
         error = capsys.readouterr().err
         assert set(re.findall(r"(?m)^  (\w{12})  last write 20", error)) == set(timelines)
         assert re.search(r"(?m)^  raftsql branch .* --at now .* --timeline ID$", error)
+        recovered = re.findall(r"(?m)^  (\w{12})  .*raftsql recover", error)
+        assert recovered == ([timelines[1]] if recover else [])
+        assert run_suggested(error, "`(raftsql history .*?)`", timelines[1]) == 0
         assert branch(original, "--timeline", timelines[0]) == ["shared"]
         assert branch(original, "--timeline", timelines[1]) == ["shared", "copy"]
         assert branch(original, "--timeline", timelines[0], "--timeline", timelines[1]) is None
@@ -157,6 +168,38 @@ async def test_refuses_history_without_intact_marker(
         assert "marker" in capsys.readouterr().err
         assert branch(second, "--timeline", earlier) == ["first"]
         assert second.status["timeline"] in capsys.readouterr().err, "it names the later history"
+
+
+async def test_refuses_ancestor_and_names_its_successor(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    timelines = []
+    for tag in ("first", "second", "third"):
+        async with started(tmp_path, "original") as leader:
+            await write(leader, tag)
+            timelines.append(leader.status["timeline"])
+    assert branch(leader, "--timeline", timelines[0]) is None
+    error = capsys.readouterr().err
+    assert f"{timelines[0]} as {timelines[2]}" in error
+    assert run_suggested(error, "(?m)^  (raftsql branch .*)", timelines[2]) == 0
+    assert len(query_file(tmp_path / "branch" / "database.db", "SELECT b FROM t")) == 3
+
+
+async def test_marks_only_recovery_that_histories_do_not_share(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A cluster that was once recovered must not look like the copy of a later rehearsal."""
+    async with started(tmp_path, "original") as original:
+        await write(original, "shared")
+    with StoppedDatabase.open(tmp_path / "original") as survivor:
+        survivor.force_membership(survivor.newest_membership())
+    async with started(tmp_path, "original") as original:
+        copy_disk(tmp_path, recover=True)
+        await write(original, "original")
+    async with started(tmp_path, "copy") as copy:
+        assert branch(copy) is None
+        recovered = re.findall(r"(?m)^  (\w{12})  .*raftsql recover", capsys.readouterr().err)
+        assert recovered == [copy.status["timeline"]]
 
 
 async def test_refuses_unknown_timeline(
