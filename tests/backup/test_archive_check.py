@@ -258,7 +258,8 @@ async def set_clock(archived: ArchivedCluster, clock_ms: int) -> None:
 
 
 def opened(archived: ArchivedCluster) -> cli.OpenArchive:
-    return cli.OpenArchive(archived.archive(), str(archived.location), archived.cluster, None, "")
+    location = str(archived.location)
+    return cli.OpenArchive(archived.archive(), location, archived.cluster, None, "", False)
 
 
 async def test_now_includes_writes_of_frozen_clock(archived: ArchivedCluster) -> None:
