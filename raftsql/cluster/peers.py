@@ -110,6 +110,7 @@ class Peers:
         self.releases[me.node] = Release(me.version, me.fingerprint, me.max_cluster_version)
         self._database = database
         self._group = database.group
+        self._group.own_address = me.address
         self.links = PeerLinks(self._me, self, self._jobs)
         self.deliver = database.peers.receive
         self.membership_changed()
@@ -330,7 +331,8 @@ class Peers:
 
     async def join(self, request: wire.JoinRequest) -> wire.JoinResponse:
         """Add a node to the cluster or update its address. A follower redirects to the leader."""
-        if not (self._is_started and self._group.leads):
+        # A new node must not learn an outdated address of its leader, and pass it on to clients.
+        if not (self._is_started and self._group.leads and self._is_listed()):
             leader = self._leader_address()
             return wire.JoinResponse(leader=leader, retry=True, reason="" if leader else NO_LEADER)
         hello = request.hello

@@ -133,7 +133,7 @@ class ClientService:
         return not self.streams
 
     def members(self) -> dict[int, str]:
-        return {n: m.address for n, m in self.database.group.membership.members.items()}
+        return self.database.group.addresses
 
     def leader_address(self) -> str:
         """Return the leader's address, or an empty string."""

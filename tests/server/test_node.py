@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -35,6 +36,18 @@ async def test_introduction_says_whether_node_is_learner(tmp_path: Path, flags: 
     server = create_server(tmp_path, "--join", "127.0.0.1:1", *flags)
     assert server.peers.introduce().learner == bool(flags)
     await server.close()
+
+
+async def test_moved_node_never_sends_clients_to_its_old_address(tmp_path: Path) -> None:
+    """The node may be a recovered copy, whose original still runs at that address."""
+    async with running(tmp_path, "--advertise", "127.0.0.1:2") as server:
+        await wait_until_leader(server)
+    with patch.object(peers.Peers, "_report_address", AsyncMock()):
+        async with running(tmp_path, "--advertise", "127.0.0.1:1") as server:
+            await wait_until_leader(server)
+            welcome = server.clients.welcome(None)
+            assert (welcome.leader, welcome.members) == ("127.0.0.1:1", {1: "127.0.0.1:1"})
+            assert (await server.peers.join(join_request())).retry
 
 
 async def test_introduces_itself_but_rejects_joins_before_start(tmp_path: Path) -> None:
