@@ -111,6 +111,17 @@ async def test_notifies_node_that_is_removed_while_connected(
     await links.close()
 
 
+async def test_notifies_old_member_once_recovery_is_committed(nodes: tuple[Node, Node]) -> None:
+    """Until the recovered node has elected itself, it rejects the member without removing it."""
+    one, two = nodes
+    set_identity(one, recovery=7)
+    links = one.links()
+    await one.until_event("rejected", 2)
+    two.members = Membership({2: two.members.members[2]}, removed=(1,))
+    await one.until(lambda: any(e[0] == "rejected" and e[3] for e in one.events))
+    await links.close()
+
+
 async def test_accepts_unknown_node_id(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     two.members = Membership()
