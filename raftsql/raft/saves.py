@@ -159,9 +159,3 @@ class MessageQueue:
             if envelope.message.term == term:
                 released.append(envelope)
         return released
-
-    def drop_acknowledgments(self) -> None:
-        """Drop the held acknowledgments, after their entries were removed from the log."""
-        self.held = deque(
-            held for held in self.held if not isinstance(held[1].message, AppendAccepted)
-        )

@@ -55,12 +55,3 @@ def test_keeps_acknowledgments_that_are_not_superseded() -> None:
     for envelope in held:
         queue.hold(1, envelope)
     assert queue.release(1, term=1) == held
-
-
-def test_dropping_acknowledgments_keeps_votes() -> None:
-    queue = MessageQueue()
-    kept = to(3, vote(1))
-    queue.hold(1, to(2, accepted(4)))
-    queue.hold(1, kept)
-    queue.drop_acknowledgments()
-    assert queue.release(1, term=1) == [kept]
