@@ -124,6 +124,17 @@ def test_leadership_loss_fails_pending_membership_change(
     assert "lost leadership" in str(error)
 
 
+def test_replaced_membership_change_is_not_reported_as_success(leader: ReplicaHarness) -> None:
+    """One message deposes the leader, replaces the change's entry, and commits the replacement."""
+    outcomes: list[RequestError | None] = []
+    before, term = leader.node.log.last, leader.node.term + 1
+    leader.replica.change(AddMember(4, "n4:1", "d4"), outcomes.append)
+    index = before.index + 1
+    leader.receive(Append(term, before, [noop(index, term)], commit=index, read_sequence=1), 3)
+    leader.advance(FOLLOWER_APPLY_MS)
+    assert outcomes == [replica.LEADERSHIP_LOST]
+
+
 def test_stop_fails_pending_membership_change(leader: ReplicaHarness) -> None:
     outcomes: list[RequestError | None] = []
     leader.replica.change(AddMember(4, "n4:1", "d4"), outcomes.append)
