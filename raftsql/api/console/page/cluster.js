@@ -363,7 +363,8 @@ class LeaderHistory {
     this.interrupted = true;
     this.strip = h('div', { class: 'strip', role: 'img' });
     this.ticks = h('div', { class: 'ticks', 'aria-hidden': 'true' });
-    this.element = h('section', { class: 'leaders', 'aria-label': 'Leader history' }, this.strip, this.ticks);
+    this.element = h('section', { class: 'leaders', 'aria-labelledby': 'leaders' },
+      h('h2', { id: 'leaders' }, 'Leader history'), this.strip, this.ticks);
   }
 
   /** Mark a gap in the data, so that the next update starts a new segment. */
