@@ -217,7 +217,7 @@ def validation_frame(request: int, info: StatementInfo) -> ValidationResult:
     kind = info.kind.value
     match info.validation:
         case Deterministic():
-            return ValidationResult(request, kind, "pure")
+            return ValidationResult(request, kind, "deterministic")
         case Pinned(calls):
             names = ", ".join(sorted({call.name for call in calls}))
             return ValidationResult(

@@ -360,7 +360,7 @@ class Connection:
             self.server.seen[type(frame).__name__] += 1
             self.server.frames.append(frame)
         if isinstance(frame, f.Validate):
-            return f.ValidationResult(frame.id, "read", "pure")
+            return f.ValidationResult(frame.id, "read", "deterministic")
         if isinstance(frame, f.Run):
             return await self.run(frame)
         if isinstance(frame, f.Commit):

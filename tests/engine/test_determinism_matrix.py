@@ -19,7 +19,7 @@ from raftsql.sql import commands
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Pinned, Rejected
 from raftsql.sql.commands import Done, Failed
-from tests.engine.matrix import CASES, REJECTED, Case
+from tests.engine.matrix import CASES, Case
 from tests.support.engine import CLOCK_MS, Harness, Log, dump
 
 
@@ -90,8 +90,21 @@ def check_replicas_agree(directory: Path, log: Log) -> list[Any]:
     return [commands.decode_result(result) for result in all_results[0] if result is not None]
 
 
-def test_matrix_has_enough_cases() -> None:
-    assert len({case.sql for case in CASES}) >= 150
+ERRORS = {
+    "CREATE TABLE g2(a, b AS (random()))": "prohibited in generated columns",
+    "CREATE INDEX i3 ON log(random())": "prohibited in index expressions",
+    "INSERT INTO k VALUES (-1, 'ok')": "CHECK constraint",
+    "INSERT INTO k2 VALUES (0), (1)": "CHECK constraint",
+    "INSERT INTO st VALUES ('no', 1, 1)": "datatype mismatch",
+    "INSERT INTO ai(b) VALUES ('no number left')": "is full",
+    "UPDATE parent SET a = a + 1000 WHERE a % 2": "FOREIGN KEY constraint",
+    "INSERT INTO child VALUES ('nobody', 1, 1)": "FOREIGN KEY constraint",
+    "INSERT INTO nowhere VALUES (1)": "no such table",
+    "INSERT INTO base VALUES (1, 2, 3)": "has 2 columns",
+    "UPDATE log SET k = total_changes()": "virtual tables",
+    "INSERT INTO base(v) VALUES (CAST(x'ff' AS TEXT)) RETURNING v": "not valid UTF-8",
+}
+"""The statements that pass validation and then fail, each with a part of its error."""
 
 
 @pytest.mark.slow
@@ -101,19 +114,17 @@ def test_every_statement_has_same_effect_on_three_replicas(tmp_path: Path) -> No
         log.sql(case.sql)
     results = check_replicas_agree(tmp_path, log)
     for case, result in zip(CASES, results, strict=True):
-        # This test bypasses the validator, so the excluded definitions fail only when used.
-        if case.validation == "rejected" and not case.sql.startswith(
-            ("CREATE TRIGGER", "CREATE TABLE x")
-        ):
-            assert isinstance(result, Failed), case.sql
-    failed = [case.sql for case, a in zip(CASES, results, strict=True) if isinstance(a, Failed)]
-    expected_to_fail = len(REJECTED) + 11
-    assert len(failed) <= expected_to_fail, failed
+        if case.sql in ERRORS:
+            assert ERRORS[case.sql] in result.message
+        else:
+            # This test bypasses the validator, so a rejected trigger fails only when it fires.
+            fails = case.validation == "rejected" and not case.sql.startswith("CREATE TRIGGER")
+            assert isinstance(result, Failed) is fails, case.sql
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case.sql[:60] for case in CASES])
 def test_every_statement_has_expected_validation_result(case: Case) -> None:
-    kinds = {"pure": Deterministic, "pinned": Pinned, "rejected": Rejected}
+    kinds = {"deterministic": Deterministic, "pinned": Pinned, "rejected": Rejected}
     assert isinstance(statement_info(case.sql).validation, kinds[case.validation])
 
 

@@ -600,7 +600,7 @@ def test_relayed_page_that_overflows_queue_fails_without_disconnect(
 def test_validate_returns_status_of_statement(harness: StreamHarness) -> None:
     texts = ["SELECT 1", "INSERT INTO t VALUES (random())", "ATTACH 'x' AS y"]
     statuses = [harness.request(Validate(harness.next_id(), text)).status for text in texts]
-    assert statuses == ["pure", "pinned", "rejected"]
+    assert statuses == ["deterministic", "pinned", "rejected"]
     assert harness.request(Validate(harness.next_id(), texts[1], strict=True)).status == "rejected"
 
 

@@ -8,7 +8,7 @@ from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind
 from tests.sql import statements as s
 
-PURE = [
+DETERMINISTIC = [
     *((text, StatementKind.READ) for text in s.lines(s.PURE_READS)),
     *((text, StatementKind.WRITE) for text in s.lines(s.PURE_WRITES)),
     *((text, StatementKind.DDL) for text in s.lines(s.PURE_DEFINITIONS)),
@@ -24,10 +24,10 @@ PINNED = [
 
 
 def test_has_enough_samples() -> None:
-    assert len(PURE) + len(PINNED) + len(s.REJECTED) > 350
+    assert len(DETERMINISTIC) + len(PINNED) + len(s.REJECTED) > 350
 
 
-@pytest.mark.parametrize(("text", "kind"), PURE)
+@pytest.mark.parametrize(("text", "kind"), DETERMINISTIC)
 def test_pure_statement_is_deterministic(text: str, kind: StatementKind) -> None:
     info = statement_info(text)
     assert (info.kind, info.validation) == (kind, Deterministic()), info.message
@@ -61,7 +61,7 @@ def test_rejection_has_position_reason_and_alternative(text: str, reason: str) -
     assert ". Instead, " in info.message
 
 
-@pytest.mark.parametrize(("text", "kind"), PURE + PINNED)
+@pytest.mark.parametrize(("text", "kind"), DETERMINISTIC + PINNED)
 def test_case_comments_and_whitespace_do_not_affect_result(text: str, kind: StatementKind) -> None:
     from raftsql_common.tokens import TokenKind, tokenize
 

@@ -262,7 +262,7 @@ MAX_VALIDATED_LENGTH: Final = 512 << 10
 """Maximum length of SQL to validate or explain. Longer SQL is validated only when it runs."""
 MAX_PLAN_ROWS: Final = 5_000
 PLAN_SECONDS: Final = 10.0
-STATUS_NAMES: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "rejected"}
+STATUS_NAMES: Final = {Deterministic: "deterministic", Pinned: "pinned", Rejected: "rejected"}
 PINNED: Final = "the time and random numbers are chosen once and replicated with the statement"
 
 

@@ -32,10 +32,10 @@ def explain(shell: Shell, sql: str) -> None:
 def check(shell: Shell, sql: str) -> None:
     """Check whether a statement can be replicated, without running it.
 
-    pure      The statement has the same result on every node.
-    pinned    The statement uses the time or random numbers. The leader records both in the log, so
-              that every node uses the same values.
-    rejected  The statement is not allowed. The output gives the reason and an alternative.
+    deterministic  The statement has the same result on every node.
+    pinned         The statement uses the time or random numbers. The leader records both in the
+                   log, so that every node uses the same values.
+    rejected       The statement is not allowed. The output gives the reason and an alternative.
     """
     result = shell.client.connection.validate(sql)
     kind = result.kind if result.kind != result.status else ""

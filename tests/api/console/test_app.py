@@ -30,8 +30,8 @@ async def test_validation_reports_relevant_spans(tmp_path: Path) -> None:
         sql = "SELECT 1; INSERT INTO t VALUES (random()); CREATE TABLE a(b); ATTACH 'x' AS y; BEGIN"
         statements = (await browser.post("/api/check", {"sql": sql})).json["statements"]
         assert [(statement["kind"], statement["status"]) for statement in statements] == [
-            ("read", "pure"), ("write", "pinned"), ("ddl", "pure"), ("rejected", "rejected"),
-            ("transaction", "pure"),
+            ("read", "deterministic"), ("write", "pinned"), ("ddl", "deterministic"),
+            ("rejected", "rejected"), ("transaction", "deterministic"),
         ]  # fmt: skip
         (span,) = statements[1]["spans"]
         assert sql[span["start"] : span["end"]] == span["text"] == "random"

@@ -150,7 +150,11 @@ async def test_disconnect_cancels_export_before_first_row(tmp_path: Path) -> Non
 def test_validation_spans_are_relative_to_whole_script() -> None:
     sql = "SELECT 'é'; INSERT INTO t VALUES (random(), datetime('now')); VACUUM INTO 'x'"
     statements = validate_script(sql, Mode.PINNED)
-    assert [statement["status"] for statement in statements] == ["pure", "pinned", "rejected"]
+    assert [statement["status"] for statement in statements] == [
+        "deterministic",
+        "pinned",
+        "rejected",
+    ]
     for statement in statements:
         assert sql[statement["start"] : statement["end"]].startswith(("SELECT", "INSERT", "VACUUM"))
         for span in statement["spans"]:
@@ -160,7 +164,7 @@ def test_validation_spans_are_relative_to_whole_script() -> None:
 
 def test_validation_does_not_call_a_query_replicated() -> None:
     (query,) = validate_script("SELECT random()", Mode.PINNED)
-    assert (query["status"], query["spans"]) == ("pure", [])
+    assert (query["status"], query["spans"]) == ("deterministic", [])
 
 
 def test_validation_honors_strict_mode() -> None:

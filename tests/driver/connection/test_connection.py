@@ -764,7 +764,7 @@ def test_retry_backoff_grows_up_to_limit() -> None:
 def test_validate_returns_named_fields(server: FakeServer) -> None:
     connection = connect(server.url)
     validation = connection.validate("SELECT 2")
-    assert validation == raftsql.ValidationResult("pure", "read", "", -1, 0)
+    assert validation == raftsql.ValidationResult("deterministic", "read", "", -1, 0)
     assert server.frames[-1].sql == "SELECT 2"
     assert not connection.in_transaction
     connection.validate("SELECT 2", strict=True)
@@ -776,7 +776,7 @@ def test_validate_returns_named_fields(server: FakeServer) -> None:
 
 async def test_async_validate(server: FakeServer) -> None:
     connection = await AsyncConnection.connect(server.url)
-    assert (await connection.validate("SELECT 1")).status == "pure"
+    assert (await connection.validate("SELECT 1")).status == "deterministic"
     await connection.close()
 
 

@@ -428,7 +428,7 @@ def test_leader_loss_during_fetch_is_not_outcome_unknown(
 def test_validate_works_on_any_node() -> None:
     script = Script()
     steps = retries.validate(script.state, "SELECT 1", False, script.clock.now + 5)
-    validation = f.ValidationResult(0, "read", "pure")
+    validation = f.ValidationResult(0, "read", "deterministic")
     assert script.play(steps, LOST, validation) is validation
 
 

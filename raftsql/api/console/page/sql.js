@@ -395,7 +395,7 @@ const MAX_VALIDATED_LENGTH = 50_000;
 const MAX_MESSAGES = 6;
 
 /** @typedef {{start: number, end: number, text: string, reason: string, hint: string | null}} Span */
-/** @typedef {{start: number, end: number, kind: string, status: 'pure' | 'pinned' | 'rejected', spans: Span[]}} Validated */
+/** @typedef {{start: number, end: number, kind: string, status: 'deterministic' | 'pinned' | 'rejected', spans: Span[]}} Validated */
 
 class Validator {
   /** @param {Editor} editor @param {(marks: Mark[]) => void} onMarks */
@@ -438,7 +438,7 @@ class Validator {
         ` ${reason}.${hint ? ` Instead, ${hint}.` : ''}`)),
       flagged.length > MAX_MESSAGES ? h('p', {}, `and ${flagged.length - MAX_MESSAGES} more`) : null,
       statements.length > 0 && flagged.length === 0
-        ? h('p', {}, h('b', { class: 'pure' }, 'pure'), 'no time or random number needs to be replicated') : null);
+        ? h('p', {}, h('b', { class: 'deterministic' }, 'deterministic'), 'no time or random number needs to be replicated') : null);
   }
 }
 
