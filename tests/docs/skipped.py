@@ -13,9 +13,6 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     (f"{OPERATIONS}/regions.md", "raftsql:"): "an Ansible inventory, which needs several hosts",
     (f"{GUIDES}/console.md", "raftsql up --console"): "covered by tests/api/console",
     (f"{GUIDES}/django.md", "python manage.py"): "covered by tests/examples/test_library.py",
-    (f"{GUIDES}/django.md", "import raftsql\n\nraftsql.redirect_sqlite3"): (
-        "a redirect is permanent; the page's raftsql_settings.py makes the same call"
-    ),
     (f"{GUIDES}/grpc.md", "$ grpcurl"): "grpcurl is not a dependency; covered by tests/api/grpc",
     (f"{GUIDES}/http.md", "import { createClient }"): "run by tests/api/http/test_quickstarts.py",
     (f"{GUIDES}/http.md", "import { drizzle }"): "run by tests/api/http/test_quickstarts.py",
