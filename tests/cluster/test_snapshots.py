@@ -270,7 +270,10 @@ async def test_keeps_log_entries_that_follow_sent_snapshot(pair: LeaderAndFollow
 
 @pytest.mark.parametrize("has_room", [True, False])
 async def test_keeps_large_log_for_snapshot_while_disk_has_room(
-    pair: LeaderAndFollower, caplog: pytest.LogCaptureFixture, has_room: bool
+    pair: LeaderAndFollower,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    has_room: bool,
 ) -> None:
     replica_loop = pair.leader.replica_loop
     replica_loop.log_compaction.limits = LogLimits(tail_entries=2, max_bytes=100)
@@ -279,7 +282,7 @@ async def test_keeps_large_log_for_snapshot_while_disk_has_room(
     await pair.sent()
     assert pair.leader.database.snapshots.is_sending is False
     if not has_room:
-        replica_loop.sweep.cancel()
+        monkeypatch.setattr(replica_loop.disk_space, "_measure", lambda: None)
         replica_loop.disk_space.reserve_bytes = replica_loop.disk_space.free_bytes - 200
     assert await pair.keeps_log_after(pair.follower.machine.applied.index) is has_room
     assert ("no room for the log entries that node 2 needs" in caplog.text) is not has_room
