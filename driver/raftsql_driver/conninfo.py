@@ -306,9 +306,9 @@ def _apply_url(base: ConnInfo, text: str) -> ConnInfo:
 def database_name(path: str) -> str:
     """Return the database that a URL's path selects. Raises ProgrammingError if it is invalid."""
     name = path or routing.MAIN
-    shown = re.sub(r".*@|=.*", "…", name)  # A malformed URL may put its password here.
-    if problem := routing.name_error(shown):
-        raise ProgrammingError(problem)
+    if routing.name_error(name):
+        shown = re.sub(r".*@|=.*", "…", name)  # A malformed URL may put its password here.
+        raise ProgrammingError(routing.name_error(shown))
     return name
 
 

@@ -3,10 +3,9 @@
 These functions use no clock and no I/O. A node cannot read an encrypted archive, so they decide
 everything from the names of files, and from the lineage of the leader's log.
 
-The invariant of expiry is that a file stays unless it is certain that no restore of a point within
-the retention period needs it, in any history. Normally, the period starts at the newest base backup
-that is older than the period, and everything before that backup expires. The invariant implies five
-exceptions:
+The invariant of expiry is that a file is deleted only if no restore within the retention period can
+need it, in any history. Normally, expiry keeps the newest base backup that is older than the
+period, and deletes everything before it. The invariant implies five exceptions:
 
 1. A clock may have jumped, so a base backup has only the age that `_ages` can prove.
 2. This history may be a copy, whose original needs the files that they share. Nothing expires

@@ -105,8 +105,9 @@ def removed_message(node: NodeId) -> str:
 def separated_message(me: NodeInfo, hello: wire.PeerHello) -> str:
     return (
         f"`raftsql recover` has separated the nodes at {hello.address} and {me.address}. If it ran"
-        " on a copy, stop the copy, and restart the nodes that it has stopped. Otherwise move the"
-        " data directory of the node that was left out aside, and let it join the recovered node"
+        " on a copy, stop the copy, and restart any node that reports being removed. Otherwise,"
+        " move aside the data directory of the node that was not recovered, and let that node join"
+        " the recovered one"
     )
 
 

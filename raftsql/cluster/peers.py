@@ -85,7 +85,7 @@ class Peers:
         """Whether this process has ever known a leader."""
         self.removal_notice = ""
         """The message with which a member has told this node of its removal, if any."""
-        self.admitted: Callable[[], None] = lambda: None
+        self.on_member_changed: Callable[[], None] = lambda: None
         """Called on the leader once it has applied the change that a node has requested."""
         self.observers: list[ServerObserver] = []
         self.releases: dict[NodeId, Release] = {}
@@ -381,7 +381,7 @@ class Peers:
             await self._group.change_membership(change)
         except RequestError as problem:
             return wire.JoinResponse(reason=str(problem), retry=problem.is_transient)
-        self.admitted()
+        self.on_member_changed()
         return wire.JoinResponse(accepted=True, cluster=self._me.cluster, node=change.node)
 
 

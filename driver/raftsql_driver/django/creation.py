@@ -139,6 +139,7 @@ class DatabaseCreation(BaseDatabaseCreation):
         """Replace the connection's target with a test database.
 
         The state is kept in the settings, because Django passes only those to a spawned worker.
+        `TEST["REPLACES"]` marks a switched alias, and holds its real nodes, each with the database.
         """
         self.connection.close()
         settings = self.connection.settings_dict
