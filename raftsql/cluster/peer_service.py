@@ -193,6 +193,7 @@ class PeerService:
         introduction = self._events.introduce()
         introduction.caller_removed = (
             hello.cluster == introduction.cluster
+            and hello.recovery <= introduction.recovery  # A recovered copy must not join again.
             and hello.node in self._events.membership().removed
         )
         return introduction

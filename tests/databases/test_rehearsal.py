@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.databases.hosts import healthy, kill, query, start_with_orders
-from tests.support.nodes import Cluster, raftsql, status_of
+from tests.support.nodes import Cluster, Node, raftsql, status_of
 
 pytestmark = pytest.mark.e2e
 
@@ -46,3 +46,38 @@ def test_recovered_copy_leaves_cluster_alone(cluster: Cluster, is_original_runni
         assert members(url) == before
     query(one.url + "orders", "INSERT INTO t VALUES ('production')")
     assert query(one.url + "orders", "SELECT x FROM t") == [("orders",), ("production",)]
+
+
+def recover(node: Node, node_id: int) -> None:
+    arguments = "--data-dir", str(node.directory), "--members", f"{node_id}={node.address}"
+    result = raftsql("recover", *arguments, "--yes")
+    assert result.returncode == 0, result.stderr
+
+
+def start_voter(node: Node) -> Node:
+    node.start().wait_for(lambda status: status["ready"], "the node to vote")
+    return node
+
+
+def test_recovered_copy_of_removed_node_stays_out_of_cluster(cluster: Cluster) -> None:
+    one = cluster.bootstrap()
+    original = start_voter(cluster.node("--join", one.address, "--auto-replace"))
+    copy = cluster.node(*original.flags, name="copy")
+    original.kill()
+    shutil.copytree(original.directory, copy.directory)
+    start_voter(original)
+    raftsql("remove", "2", "--yes", "--url", one.url).check_returncode()
+    recover(copy, 2)
+    assert start_voter(copy).status()["node_id"] == 2
+    assert members(one.url) == [(1, one.address)]
+
+
+def test_old_member_replaces_itself_after_each_recovery(cluster: Cluster) -> None:
+    one = cluster.bootstrap()
+    two = start_voter(cluster.node("--join", one.address, "--auto-replace"))
+    for new_id in (3, 4):
+        two.kill()
+        one.kill()
+        recover(one, 1)
+        one.start().wait_until_ready()
+        assert start_voter(two).status()["node_id"] == new_id

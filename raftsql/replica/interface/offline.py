@@ -16,6 +16,10 @@ from raftsql.replica.files.stores import Stores, open_stores
 from raftsql.sql.commands import CommandKind, encode, encode_command
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
+from raftsql.util.clock import wall_ms
+
+RANDOM_BITS: Final = 20
+"""Number of random bits that follow the time in a recovery's ID. A later one has a higher ID."""
 
 TERMS_AHEAD: Final = 1_000_000
 """Minimum number of terms that recovery skips.
@@ -74,7 +78,9 @@ class StoppedDatabase:
 
     def leave_peers(self) -> None:
         """Durably stop being a peer of any existing node, because this may be a copy of a disk."""
-        self._stores.datadir.write_recovery(randbits(63) | 1)
+        datadir = self._stores.datadir
+        time_ms = max(wall_ms(), (datadir.identity.recovery >> RANDOM_BITS) + 1)
+        datadir.write_recovery(time_ms << RANDOM_BITS | randbits(RANDOM_BITS))
 
     def force_membership(self, membership: Membership) -> None:
         """Append `membership` in a new term, which makes this node's log authoritative."""
