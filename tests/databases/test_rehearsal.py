@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.databases.hosts import healthy, kill, query, start_with_orders
 from tests.support.nodes import Cluster, Node, raftsql, status_of
 
@@ -70,6 +71,18 @@ def test_recovered_copy_of_removed_node_stays_out_of_cluster(cluster: Cluster) -
     recover(copy, 2)
     assert start_voter(copy).status()["node_id"] == 2
     assert members(one.url) == [(1, one.address)]
+
+
+def test_rejects_recovered_copy_that_advertises_running_original(cluster: Cluster) -> None:
+    """The copy would send the rehearsal's clients and commands to the original."""
+    one = cluster.bootstrap()
+    original = start_voter(cluster.node("--join", one.address))
+    copy = cluster.node("--advertise", original.address, name="copy")
+    original.kill()
+    shutil.copytree(original.directory, copy.directory)
+    start_voter(original)
+    recover(copy, 2)
+    assert copy.start().wait_for_exit() == NEEDS_REPLACEMENT
 
 
 def test_old_member_replaces_itself_after_each_recovery(cluster: Cluster) -> None:
