@@ -319,7 +319,7 @@ def to_url(address: ConnInfo) -> str:
     user, password = (quote(options.pop(name, ""), safe="") for name in ("user", "password"))
     login = f"{user}:{password}@" if user else ""
     path = "" if address.database == routing.MAIN else address.database
-    query = urlencode(options, safe=":,/")
+    query = urlencode(options, safe=":,/", quote_via=quote)
     return f"{SCHEME}://{login}{first}/{path}?{query}".removesuffix("?")
 
 
