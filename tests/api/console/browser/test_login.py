@@ -160,6 +160,7 @@ def test_expired_login_prompts_for_login_and_keeps_draft(
 def test_tab_resets_when_another_tab_switches_user(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")
+    page.see("deterministic", ".validation")  # A check after the logout would ask for a login.
     first = page.driver.current_window_handle
     page.tab(secured.pages[0])
     page.see("ann", ".who")
