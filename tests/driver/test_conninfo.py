@@ -141,8 +141,8 @@ def test_rejects_database_name_in_place_of_url() -> None:
     "url",
     [
         "raftsql://a:1/",
-        "raftsql://a%40b:p%2F%3F%2B%20@[::1]:1/orders?host=b:2,c:3&sslrootcert=/my+ca%26.crt",
-        "raftsql://a:1/?timeout=2.5&autocommit=False&isolation_level=READ+COMMITTED",
+        "raftsql://a%40b:p%2F%3F%2B%20@[::1]:1/orders?host=b:2,c:3&sslrootcert=/my%20ca%26.crt",
+        "raftsql://a:1/?timeout=2.5&autocommit=False&isolation_level=READ%20COMMITTED",
     ],
 )
 def test_to_url_reverses_parse(url: str) -> None:
