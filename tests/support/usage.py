@@ -40,6 +40,14 @@ def cpu_seconds(pid: int) -> float:
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
+def descriptors(pid: int) -> int:
+    """Return the number of a process's open file descriptors."""
+    try:
+        return len(os.listdir(f"/proc/{pid}/fd"))
+    except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last is for a zombie.
+        return 0
+
+
 def family(pids: Iterable[int]) -> list[int]:
     """Return the given process IDs and those of their descendants."""
     found, asked = [], list(pids)

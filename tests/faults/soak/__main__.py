@@ -2,11 +2,12 @@
 
 The test runs three real nodes with TLS, an archive and two databases, and one client process. Every
 few seconds, it samples each process's memory, file descriptors, threads and disk use, the archive's
-size, and the client's p99 latencies. After a warm-up, each series must stay within its growth
-limit. The test then compares the median latencies with those of a new cluster, which takes two more
-minutes. The intervals of the periodic jobs are short, and each job must still run in the second
-half of the test. No node may exit or log an error, and no operation may fail. Use --leak to check
-that an injected leak exceeds the limits.
+size, and the client's p99 latencies. It also samples the memory and file descriptors of the read
+workers and their fork servers. After a warm-up, each series must stay within its growth limit. The
+test then compares the median latencies with those of a new cluster, which takes two more minutes.
+The intervals of the periodic jobs are short, and each job must still run in the second half of the
+test. No node may exit or log an error, and no operation may fail. Use --leak to check that an
+injected leak exceeds the limits.
 
 While a hypervisor steals CPU time, stalls reflect the load on the host. The test ignores those
 p99 latencies, and fails if too few others remain. If other programs share the machine, use --busy
@@ -45,6 +46,11 @@ NODE_LIMITS: Final = {
     "memory_mb": ("memory, MB", Limit(0.06, 4)),
     "handles": ("file descriptors", Limit(0.03, 2, min)),
     "threads": ("threads", Limit(0.03, 1, min)),
+    "workers": ("read workers", Limit(0.03, 1, min)),
+    "worker_memory_mb": ("largest worker's memory, MB", Limit(0.06, 4)),
+    "worker_handles": ("largest worker's file descriptors", Limit(0.03, 2, min)),
+    "fork_server_memory_mb": ("fork server's memory, MB", Limit(0.06, 2)),
+    "fork_server_handles": ("fork server's file descriptors", Limit(0.03, 2, min)),
     "disk_mb": ("disk use, MB", Limit(0.1, 8)),
     "journal_mb": ("journal size, MB", Limit(0.15, 2)),
     "archive_files": ("archived files", Limit(0.3, 10)),

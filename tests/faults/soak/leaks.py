@@ -57,4 +57,10 @@ def latency() -> None:
     _before_apply(lambda count: time.sleep(count * ADDED_SECONDS_PER_BATCH))
 
 
-LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk, "latency": latency}
+def workers() -> None:
+    """Leak memory and file descriptors in the read workers."""
+    # The node starts its fork server by this name.
+    patch("raftsql.replica.reads.fork_server.__name__", "tests.faults.soak.leaky_worker").start()
+
+
+LEAKS: Final = {leak.__name__: leak for leak in (memory, handles, disk, latency, workers)}

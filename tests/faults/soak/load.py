@@ -147,6 +147,13 @@ async def _scan(connection: Any, client: int, rng: random.Random) -> None:
     await cursor.fetchall()
 
 
+async def _page(connection: Any, client: int, rng: random.Random) -> None:
+    """Read twice in one transaction, which always runs in a read worker."""
+    async with connection.transaction("DEFERRED"):
+        await _read(connection, client, rng)
+        await _read(connection, client, rng)
+
+
 KINDS: Final = {
     "update": _update,
     "replace": _replace,
@@ -154,6 +161,7 @@ KINDS: Final = {
     "transfer": _transfer,
     "read": _read,
     "scan": _scan,
+    "page": _page,
 }
-WEIGHTS: Final = (30, 15, 10, 10, 30, 5)
-READS: Final = {"read", "scan"}
+WEIGHTS: Final = (30, 15, 10, 10, 25, 5, 5)
+READS: Final = {"read", "scan", "page"}

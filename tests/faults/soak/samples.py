@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftsql_common.routing import DIRECTORY, MAIN
 from tests.faults.soak.cluster import DATABASES, SECOND, SoakCluster
 from tests.faults.soak.jobs import COMPACTION
-from tests.support.usage import cpu_seconds, resident_mb
+from tests.support.usage import cpu_seconds, descriptors, family, resident_mb
 
 MB: Final = 1_000_000
 METRICS_TIMEOUT_S: Final = 30.0
@@ -35,18 +35,43 @@ def sample(cluster: SoakCluster) -> dict[str, Any]:
 
 
 def _resources(directory: Path) -> dict[str, float]:
-    """Measure a data directory, and the process that has locked it."""
+    """Measure a data directory, the process that has locked it, and its read workers."""
     pid = int((directory / "lock").read_text())
     sizes = dict(_sizes(directory))
     return {
         "memory_mb": resident_mb(pid),
-        "handles": len(os.listdir(f"/proc/{pid}/fd")),
+        "handles": descriptors(pid),
         "threads": len(os.listdir(f"/proc/{pid}/task")),
         "cpu_seconds": cpu_seconds(pid),
         "disk_mb": sum(sizes.values()) / MB,
         "journal_mb": sum(size for path, size in sizes.items() if "journal" in path.parts) / MB,
         "wal_mb": sum(size for path, size in sizes.items() if path.name.endswith("-wal")) / MB,
+        **_worker_resources(pid, directory),
     }
+
+
+def _worker_resources(pid: int, directory: Path) -> dict[str, float]:
+    """Measure a database's fork server and its largest read worker, if they are running.
+
+    Workers start and exit with the load, so their sum would hide a leak in one of them.
+    """
+    # Only the fork server, which is listed first, and its workers name the database file.
+    found = [each for each in family([pid]) if _last_argument(each).parent == directory]
+    servers, workers = found[:1], found[1:]
+    result: dict[str, float] = {"workers": len(workers)}
+    for name, pids in (("fork_server", servers), ("worker", workers)):
+        if pids:
+            result[f"{name}_memory_mb"] = max(map(resident_mb, pids))
+            result[f"{name}_handles"] = max(map(descriptors, pids))
+    return result
+
+
+def _last_argument(pid: int) -> Path:
+    """Return the end of a process's command line, or an empty path if the process has exited."""
+    try:
+        return Path(Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").rpartition("\0")[2])
+    except (FileNotFoundError, ProcessLookupError):
+        return Path()
 
 
 def stolen_seconds() -> float:
@@ -79,8 +104,8 @@ def _job_counters(url: str) -> dict[str, dict[str, int]]:
     # Parsing all metrics would delay the clients, which run in this process.
     text = "\n".join(line for line in lines if line.startswith((COMPACTIONS, JOB_SUCCESSES)))
     counters: dict[str, dict[str, int]] = {database: {} for database in DATABASES}
-    for family in text_string_to_metric_families(text):
-        for metric in family.samples:
+    for group in text_string_to_metric_families(text):
+        for metric in group.samples:
             job = COMPACTION if metric.name == COMPACTIONS else metric.labels["name"]
             counters[metric.labels.get("database", MAIN)][job] = int(metric.value)
     return counters

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import raftsql
 from tests.faults.soak.__main__ import NODE_LIMITS, format_table, main, sample_under_load, trends
 from tests.faults.soak.cluster import DATABASES, running_cluster
 from tests.faults.soak.control import compare
@@ -170,7 +171,10 @@ def test_busy_machine_compares_p99_with_control() -> None:
 async def test_samples_resources_and_jobs_of_both_databases() -> None:
     with running_cluster("") as cluster:
         async with Load(cluster.urls, 50) as load:
-            *_, last = await sample_under_load(cluster, load, seconds=2, interval=1)
+            reader = await raftsql.AsyncConnection.connect(cluster.urls[0])
+            async with reader, reader.transaction("DEFERRED"):  # Keeps a read worker alive.
+                await reader.execute("SELECT count(*) FROM account")
+                *_, last = await sample_under_load(cluster, load, seconds=2, interval=1)
     assert {name for each in last["resources"].values() for name in each} >= set(NODE_LIMITS)
     for database in DATABASES:
         assert {job for node in last["jobs"][database] for job in node} > REQUIRED_JOBS
