@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -24,6 +23,7 @@ import apsw
 from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
+from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import AdmittedRequest
@@ -37,7 +37,7 @@ from tests.fuzz.grammar import Grammar
 from tests.fuzz.rules import SAVEPOINT_NAMES, savepoint_statement
 from tests.fuzz.steps import MAX_CHECKS, Execute
 from tests.fuzz.workload import count_parameters
-from tests.support.engine import CLOCK_MS, Harness, execute, request, rows
+from tests.support.engine import CLOCK_MS, Harness, execute, request, rows, timeout_after
 from tests.support.readers import Readers
 
 STATEMENTS: Final = 90
@@ -146,7 +146,17 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
 
 def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     """Run statements as `ann`, behind a COMMIT that is not applied yet. Return the results."""
-    run = partial(execute, checks=MAX_CHECKS, tries_inline_path=harness.log.tries_inline_path)
+
+    def run(transaction: OpenTransaction, statement: Statement | str) -> Any:
+        # Only a failure on the inline path causes a replay, so the timeout must not count replays.
+        timeout, uncommitted = timeout_after(MAX_CHECKS), harness.machine.uncommitted
+        return execute(
+            transaction,
+            statement,
+            check=lambda: timeout() if uncommitted.is_open else None,
+            tries_inline_path=harness.log.tries_inline_path,
+        )
+
     earlier = harness.machine.begin_transaction(ROOT)
     for name in SAVEPOINT_NAMES:
         run(earlier, f"SAVEPOINT {name}")

@@ -23,6 +23,10 @@ def test_round_passes(tmp_path: Path) -> None:
     assert re.search(r" [1-9]\d* inline writes", summary), summary
 
 
+def test_round_passes_if_one_path_replays_large_transaction(tmp_path: Path) -> None:
+    assert "allowed" in run_round(tmp_path, 118, lambda _: None)
+
+
 def test_detects_inline_path_without_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
