@@ -11,6 +11,9 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from django.apps import apps
+from django.db.models.signals import post_migrate, pre_migrate
+from django.dispatch import Signal
 
 pytest.importorskip("django")
 
@@ -479,3 +482,12 @@ def test_migrate_announces_scan_of_large_table(
     lines = [line for line in output.getvalue().splitlines() if "writers will wait" in line]
     assert len(lines) == count
     assert all("django_content_type has about 1,200 rows" in line for line in lines)
+
+
+@pytest.mark.parametrize("signal", [pre_migrate, post_migrate], ids=["pre", "post"])
+def test_migration_signal_needs_only_app_config(database: Any, signal: Signal) -> None:
+    """Tests, including Django's own, send these signals without the arguments of `migrate`."""
+    config = apps.get_app_config("auth")
+    responses = signal.send_robust(sender=config, app_config=config)
+    ours = [response for receiver, response in responses if receiver.__module__ == notices.__name__]
+    assert ours == [None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from django.db import OperationalError, connections
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django.db.models.signals import post_migrate, pre_migrate
 from django.dispatch import receiver
 
@@ -22,12 +22,14 @@ _TABLE_SQL: Final = (
 
 
 @receiver(pre_migrate)
-def _start_notices(using: str, verbosity: int, stdout: Any = None, **_: Any) -> None:
+def _start_notices(
+    using: str = DEFAULT_DB_ALIAS, verbosity: int = 1, stdout: Any = None, **_: Any
+) -> None:
     _set_output(using, stdout if verbosity else None)
 
 
 @receiver(post_migrate)
-def _stop_notices(using: str, **_: Any) -> None:
+def _stop_notices(using: str = DEFAULT_DB_ALIAS, **_: Any) -> None:
     _set_output(using, None)
 
 
