@@ -33,6 +33,19 @@ def program(leak: str) -> tuple[str, ...]:
     return sys.executable, "-m", "tests.faults.soak.node", leak
 
 
+def _prefer_oldest_worker() -> None:
+    """Keep one read worker alive throughout, or the short idle time would hide its leaks."""
+    from raftsql.replica.reads.worker_pool import WorkerPool
+
+    choose_host = WorkerPool._choose_host
+
+    def choose_oldest(self: Any, user: int) -> Any:
+        self._idle = dict(sorted(self._idle.items(), key=lambda item: -item[0]._number))
+        return choose_host(self, user)
+
+    patch.object(WorkerPool, "_choose_host", choose_oldest).start()
+
+
 def main(leak: str, *arguments: str) -> int:
     os.environ.update(cli._GRPC_ENVIRONMENT)  # The patches import gRPC before `main` can do this.
     for name, value in CONSTANTS.items():
@@ -51,6 +64,7 @@ def main(leak: str, *arguments: str) -> int:
 
     patch("raftsql.backup.archiver.Archiver", ForgetfulArchiver).start()
     patch("raftsql.databases.supervisor.COMMAND", program(leak)).start()
+    _prefer_oldest_worker()
     if leak:
         LEAKS[leak]()
     return cli.main(list(arguments)) if arguments else child.main()
