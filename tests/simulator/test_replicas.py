@@ -77,6 +77,11 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     }
 
 
+def test_final_check_waits_for_verification_that_has_just_begun() -> None:
+    outcome = simulate(72, corrupt=True)
+    assert outcome.failure is None, outcome.details
+
+
 @pytest.mark.slow
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     """The corrupted node may be a follower or the leader.
