@@ -11,9 +11,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from django.apps import apps
-from django.db.models.signals import post_migrate, pre_migrate
-from django.dispatch import Signal
 
 pytest.importorskip("django")
 
@@ -22,13 +19,16 @@ from tests.django.conftest import connect_databases
 from tests.django.migrating import Project, describe
 from tests.support.admin_cluster import AdminCluster
 
+from django.apps import apps  # isort: skip
 from django.core.management import call_command  # isort: skip
 from django.db import DatabaseError, IntegrityError, OperationalError, models  # isort: skip
 from django.db import migrations as ops  # isort: skip
 from django.db.backends.sqlite3.introspection import DatabaseIntrospection  # isort: skip
 from django.db.migrations.executor import MigrationExecutor  # isort: skip
 from django.db.models.functions import Now  # isort: skip
+from django.db.models.signals import post_migrate, pre_migrate  # isort: skip
 from django.db.transaction import TransactionManagementError  # isort: skip
+from django.dispatch import Signal  # isort: skip
 from django.test.utils import CaptureQueriesContext  # isort: skip
 from django.utils.timezone import now  # isort: skip
 

@@ -148,7 +148,7 @@ def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     """Run statements as `ann`, behind a COMMIT that is not applied yet. Return the results."""
 
     def run(transaction: OpenTransaction, statement: Statement | str) -> Any:
-        # Only a failure on the inline path causes a replay, so the timeout must not count replays.
+        # The inline path causes more replays. A node extends the timeout for them, so skip them.
         timeout, uncommitted = timeout_after(MAX_CHECKS), harness.machine.uncommitted
         return execute(
             transaction,

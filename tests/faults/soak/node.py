@@ -34,7 +34,10 @@ def program(leak: str) -> tuple[str, ...]:
 
 
 def _prefer_oldest_worker() -> None:
-    """Keep one read worker alive throughout, or the short idle time would hide its leaks."""
+    """Keep one read worker busy, or the short idle time would end it and hide its leaks.
+
+    At a third of the default rate or less, that worker is sometimes idle for too long anyway.
+    """
     from raftsql.replica.reads.worker_pool import WorkerPool
 
     choose_host = WorkerPool._choose_host
