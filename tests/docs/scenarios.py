@@ -347,11 +347,12 @@ def blocking_transaction(session: Session) -> None:
 def slow_page(session: Session) -> None:
     """Create two tables, and run a slow page's queries before the page lists the statements."""
     url = session.environment["RAFTSQL_URL"]
+    # The scan must take `SLOW_MS` to earn its notes. A fast core reads 250,000 rows in that time.
     with closing(raftsql.connect(url, autocommit=True)) as connection:
         connection.executescript(
             "CREATE TABLE customer(id INTEGER PRIMARY KEY, name);"
             "CREATE TABLE invoice(id INTEGER PRIMARY KEY, reference, status, created);"
-            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000)"
             " INSERT INTO invoice(id, reference) SELECT i, 'R' || i FROM n"
         )
 
