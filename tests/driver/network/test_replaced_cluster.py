@@ -11,6 +11,7 @@ import pytest
 
 import raftsql
 from raftsql_driver.network import transport
+from raftsql_driver.network.transport_async import POLLED_S
 from tests.support.nodes import Node
 from tests.support.ports import free_port
 
@@ -24,6 +25,7 @@ def fresh(tmp_path: Path) -> Iterator[Callable[[], str]]:
 
     def start() -> str:
         stop()
+        time.sleep(POLLED_S)  # A real node takes longer than this to start. A forked one may not.
         started.append(
             Node(tmp_path / f"node{len(started)}", address=address).start().wait_until_ready()
         )
