@@ -21,6 +21,7 @@ from raftsql.databases.catalog import Catalog, decode_catalog
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.net.socket_directory import PREFIX
+from raftsql.server.settings import ServeSettings
 from raftsql.sql.commands import Metadata, encode
 from raftsql_shell.output import CommandError
 from tests.databases.hosts import (
@@ -34,7 +35,7 @@ from tests.databases.hosts import (
     start_with_orders,
 )
 from tests.support import nodes, usage
-from tests.support.nodes import STABLE_LEADER, Cluster, Node
+from tests.support.nodes import STABLE_LEADER, Cluster, Node, status_of
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -62,8 +63,18 @@ def without_orders(cluster: Cluster, database_id: str) -> Iterator[Node]:
     node.expect_database_exit("orders", 1)
     directory.touch()
     node.start().wait_until_ready()
+    number = len(cluster.nodes)
+
+    def silence_ms() -> int:
+        statuses = [status_of(other.url + "orders") for other in cluster.nodes[:-1]]
+        members = [member for status in statuses for member in status.get("members", [])]
+        contacts = [m["last_contact_ms"] or 0 for m in members if m["node_id"] == number]
+        return max(contacts, default=0)
+
+    # Until then, the leader of `orders` counts the dead copy as caught up, and would promote it.
+    wait_until(lambda: silence_ms() > ServeSettings().lease_ms, "the leader to miss the copy")
     with pytest.raises(CommandError, match="pending in: orders"):
-        call(first.url, "SetMemberRole", node=len(cluster.nodes))
+        call(first.url, "SetMemberRole", node=number)
     yield node
     directory.unlink()
     moved.rename(directory)
