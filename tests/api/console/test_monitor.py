@@ -159,6 +159,7 @@ async def test_streams_cluster_state(tmp_path: Path) -> None:
         stream = await browser.open("GET", "/api/events")
         assert stream.headers["content-type"].startswith("text/event-stream")
         states = []
+        rates = None
         async with asyncio.timeout(20):
             async for name, data in stream.events():
                 if name != "cluster":
@@ -167,16 +168,20 @@ async def test_streams_cluster_state(tmp_path: Path) -> None:
                 if len(states) == 1:
                     await browser.query("INSERT INTO t VALUES (1)")
                 if data["rates"]["writes"]:
+                    rates = data["rates"]
+                # A poll can coincide with one of the node's own writes, which then shows as lag.
+                if rates and data["members"][0]["lag"] == 0:
                     break
         (member,) = states[-1]["members"]
         assert states[-1]["leader"] == 1
-        assert (member["role"], member["lag"], member["reachable"]) == ("leader", 0, True)
+        assert (member["role"], member["reachable"]) == ("leader", True)
         assert member["applied"] > 0
         assert member["memory_bytes"] > 1_000_000
         assert member["disk_bytes"] > 0
         assert member["console"] == f"http://{node.address}/console/"
         assert states[-1]["alerts"] == []
-        assert states[-1]["rates"]["write_p50_ms"] > 0
+        assert rates is not None
+        assert rates["write_p50_ms"] > 0
         stream.abort()
         console_monitor = node.console.monitor
         await until(lambda: not console_monitor.listeners and not console_monitor._poller.members)
