@@ -481,19 +481,21 @@ def test_lagging_node_receives_snapshot(cluster: Cluster) -> None:
     running = [node for node in nodes if node is not lagging]
     with client.connect(running[0].url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
-        for number in range(200):
-            connection.execute("INSERT INTO t VALUES (?, randomblob(1000))", (number,))
-    for node in running:
-        node.wait_for(lambda s: s["first_index"] > 100, "log compaction")
+        # Until its first compaction, the leader queues the missing entries for the lagging node.
+        for end in (200, 400):
+            for number in range(end - 200, end):
+                connection.execute("INSERT INTO t VALUES (?, randomblob(1000))", (number,))
+            for node in running:
+                node.wait_for(lambda s, n=end - 100: s["first_index"] > n, "log compaction")
     expected = rows(running[0].url, "SELECT * FROM t")
     lagging.start().wait_until_ready()
-    lagging.wait_for(lambda s: s["first_index"] > 100, "the snapshot")
+    lagging.wait_for(lambda s: s["first_index"] > 300, "the snapshot")
     assert rows(lagging.url, "SELECT * FROM t") == expected
     assert "installed a snapshot" in lagging.output()
     write(lagging.url, "INSERT INTO t VALUES (1000, 'after')")
     lagging.kill()
     lagging.start().wait_until_ready()
-    assert len(rows(lagging.url, "SELECT * FROM t")) == 201
+    assert len(rows(lagging.url, "SELECT * FROM t")) == 401
 
 
 @pytest.mark.slow
