@@ -184,7 +184,7 @@ class Admin(AdminServicer):
         yield admin_pb2.RestoreProgress(stage="validating")
         if self._server.dies_restoring:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
-        self._server.restored = True
+        self._server.restored = data
         yield admin_pb2.RestoreProgress(index=44)
 
     async def Metrics(self, _: Any, context: Any) -> Any:
@@ -260,7 +260,8 @@ class ShellServer(fake.FakeServer):
         }
         """The transaction that holds the write lock."""
         self.corrupt_backup = False
-        self.restored = False
+        self.restored = b""
+        """The file of the last restore."""
         self.dies_restoring = False
         self.removed: set[int] = set()
         self.arrived: list[Any] = []

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,6 +16,7 @@ import raftsql
 from raftsql_common.frames import MAX_TRANSACTION_BYTES
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_driver.sql.export import INSERT_CHARACTERS
+from raftsql_shell import restore
 from raftsql_shell.dump import TRANSACTION_CHARACTERS, dump
 from raftsql_shell.output import CommandError
 from tests.shell.conftest import CapturingShell
@@ -47,6 +50,45 @@ def test_backup_and_restore_round_trip(
     assert (tmp_path / "copy.db").read_bytes() == COPY
     shell.type(f".restore '{tmp_path}/copy.db' --yes --foreign")
     assert server.restored
+
+
+NEWER = COPY[:-1] + b"!"
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_restore_uploads_shown_file_after_newer_backup_takes_its_path(
+    server: ShellServer,
+    shell: CapturingShell,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    pack: Callable[[bytes], bytes],
+) -> None:
+    path, newer = tmp_path / "copy.db", tmp_path / "newer.db"
+    path.write_bytes(pack(COPY))
+    newer.write_bytes(pack(NEWER))
+    monkeypatch.setattr(restore, "ask", lambda *_, **__: newer.replace(path))
+    shell.type(f".restore '{path}' --foreign")
+    assert server.restored == COPY
+
+
+@pytest.mark.parametrize(
+    ("step", "pack"), [("ask", bytes), ("ask", gzip.compress), ("format_progress", bytes)]
+)
+def test_restore_rejects_file_that_is_overwritten_before_or_during_upload(
+    server: ShellServer,
+    shell: CapturingShell,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    step: str,
+    pack: Callable[[bytes], bytes],
+) -> None:
+    path = tmp_path / "copy.db"
+    path.write_bytes(pack(COPY))
+    os.utime(path, (0, 0))
+    monkeypatch.setattr(restore, "ask", Mock())
+    monkeypatch.setattr(restore, step, lambda *_, **__: path.write_bytes(pack(NEWER)))
+    assert f"{path} changed" in shell.type(f".restore '{path}' --foreign")
+    assert not server.restored
 
 
 def test_schema_shows_no_control_characters(shell: CapturingShell) -> None:
