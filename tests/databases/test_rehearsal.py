@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from typing import Any
 
 import pytest
 
+from raftsql import connect
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.databases.hosts import healthy, kill, query, start_with_orders
 from tests.support.nodes import Cluster, Node, raftsql, status_of
@@ -16,6 +18,11 @@ pytestmark = pytest.mark.e2e
 
 def members(url: str) -> list[tuple[int, str]]:
     return [(member["node_id"], member["address"]) for member in status_of(url)["members"]]
+
+
+def recovery_in_welcome(node: Node) -> int:
+    with closing(connect(node.url)) as connection:
+        return int(connection._cluster.welcome.recovery)
 
 
 @pytest.mark.slow
@@ -47,6 +54,12 @@ def test_recovered_copy_leaves_cluster_alone(cluster: Cluster, is_original_runni
         assert members(url) == before
     query(one.url + "orders", "INSERT INTO t VALUES ('production')")
     assert query(one.url + "orders", "SELECT x FROM t") == [("orders",), ("production",)]
+
+    for name in ("main", "orders"):
+        both = f"raftsql://{copy.address},{one.address}/{name}"
+        assert raftsql("status", "--url", both).stdout.startswith("split")
+    assert not raftsql("status", "--url", one.url).stdout.startswith("split")
+    assert (recovery_in_welcome(one), bool(recovery_in_welcome(copy))) == (0, True)
 
 
 def recover(node: Node, node_id: int) -> None:

@@ -445,6 +445,7 @@ class Node:
             members,
             "0.0",
             term=server.term,
+            recovery=server.recoveries.get(self.number, 0),
         )
 
     @property
@@ -535,6 +536,8 @@ class FakeServer:
     def __init__(self, nodes: int = 1) -> None:
         self.faults = Faults()
         self.cluster = "c1"
+        self.recoveries: dict[int, int] = {}
+        """The recovery that a node reports, by its number."""
         self.leader = 1
         self.term = 0
         self.nodes: list[Node] = []

@@ -88,11 +88,13 @@ class Admin(AdminServicer):
     async def Status(self, request: Any, context: Any) -> Any:
         server, node = self._server, await self._serving_node(request, context)
         is_leader = node.number == server.leader
+        role = "leader" if is_leader else "follower"
         status = {
             "node_id": node.number,
             "address": node.address,
             "cluster": "c1",
-            "role": "leader" if is_leader else "follower",
+            "recovery": f"{server.recoveries.get(node.number, '')}" or None,
+            "role": "removed" if node.number in server.removed else role,
             "term": server.term,
             "leader": server.leader or None,
             "leader_address": server.leader_address or None,

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from contextlib import closing
 
 import pytest
 
+import raftsql
 from raftsql_common.frames import (
     Fetch,
     Hello,
@@ -278,3 +280,26 @@ async def test_handles_leader_announcement_during_authentication(
     await connection.validate("SELECT 1")
     assert connection._cluster.state.routes.leader == "127.0.0.1:9"
     await connection.close()
+
+
+@pytest.mark.parametrize("recoveries", [{}, {1: 7, 2: 7, 3: 7}, {1: 7}, {2: 7, 3: 7}])
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_warns_after_moving_to_another_recovery(
+    three: FakeServer, caplog: pytest.LogCaptureFixture, recoveries: dict[int, int], is_async: bool
+) -> None:
+    three.recoveries = recoveries
+
+    async def read_from(number: int) -> None:
+        three.leader = number
+        if is_async:
+            async with await AsyncConnection.connect(three.url, autocommit=True) as connection:
+                await connection.execute("SELECT 1")
+        else:
+            with closing(raftsql.connect(three.url, autocommit=True)) as blocking:
+                blocking.execute("SELECT 1")
+
+    await read_from(1)
+    three.kill(1)
+    await read_from(2)
+    warnings = [each for each in caplog.records if each.name == "raftsql.connections"]
+    assert bool(warnings) is (recoveries.get(1) != recoveries.get(2))
