@@ -24,6 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from tests.databases.hosts import call
 from tests.support.nodes import Nodes
 
 HERE: Final = Path(__file__).parent
@@ -117,7 +118,10 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory, Nodes(3) as nodes, Nodes(1) as second:
         file: Path = options.results or Path(directory) / "results"
         file.touch()
-        run_missing(source, labels, (nodes.url, second.url), file)
+        urls = nodes.url, second.url
+        for url in urls:  # The suite may connect to NAME before it creates the test databases.
+            call(url, "CreateDatabase", name="real")
+        run_missing(source, labels, urls, file)
         results = read(file)
     print(table(results))
     if options.all:

@@ -18,7 +18,7 @@ from django.test.runner import DiscoverRunner
 def _database(url: str) -> dict[str, Any]:
     return {
         "ENGINE": "raftsql.django",
-        "NAME": url,
+        "NAME": f"{url}real",
         "OPTIONS": {"timeout": 300},
         "TEST": {"NAME": url},
     }
