@@ -58,6 +58,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError("--all writes a directory of SQLite files; omit --sql, and don't use -")
     started = time.monotonic()
     destination = files.destination(options.file)
+    cluster = main.leader()["cluster"] or ""  # This also finds the node that lists the databases.
     node = "" if options.node is None else main.address_of(options.node)
     if node:  # Listing the databases needs a quorum.
         others = main.other_databases(node)
@@ -70,7 +71,6 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     replaced = [*manifest.NAMES, *names.values()]
     if options.encrypt_to:  # An earlier plain copy would defeat the encryption.
         replaced += [f"{name}.db{suffix}" for name in names for suffix in _EXTENSIONS.values()]
-    cluster = main.leader()["cluster"] or ""
 
     with ExitStack() as stack:
         stack.enter_context(_locked(destination))

@@ -241,6 +241,7 @@ def test_admin_client_prefers_node_that_knows_leader(monkeypatch: pytest.MonkeyP
         {"address": "a:1", "term": 3, "role": "candidate", "leader_address": None, "members": []},
         {"address": "b:1", "term": 2, "role": "follower", "leader_address": "c:1", "members": []},
     ]
+    states = [state | {"applied_index": 1} for state in states]
     client = AdminClient(parse("raftsql://a:1,b:1/"))
     monkeypatch.setattr(client, "statuses", lambda: [NodeStatus("", state) for state in states])
     assert client.leader()["leader_address"] == "c:1"

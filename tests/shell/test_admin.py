@@ -172,3 +172,22 @@ def test_parses_metric_labels_with_special_characters() -> None:
 
 def test_quantile_in_overflow_bucket_is_last_finite_bound() -> None:
     assert quantile([(0.5, 1.0), (float("inf"), 10.0)], 0.99) == 500
+
+
+@pytest.mark.parametrize("leader", [1, 3], ids=["in the URL", "not in the URL"])
+def test_prefers_leader_and_then_follower_that_has_applied_most(
+    cluster: ShellServer, leader: int
+) -> None:
+    cluster.leader = leader
+    one, two, _ = (node.address for node in cluster.nodes)
+    admin = AdminClient(parse(f"raftsql://{one},{two}/"))
+    assert admin._entry_node() == (one if leader == 1 else two)
+
+
+def test_lists_databases_after_closest_node_has_failed(
+    cluster: ShellServer, admin: AdminClient
+) -> None:
+    admin.leader()
+    cluster.kill(1)
+    assert admin.databases()
+    cluster.revive(1)
