@@ -8,8 +8,11 @@ from random import Random
 import pytest
 
 from raftsql.storage.errors import JournalPoisoned
+from raftsql.storage.journal import Journal
+from raftsql.storage.segment import ZEROS
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 from tests.storage.model import (
+    DIRECTORY,
     Append,
     Compact,
     Model,
@@ -135,3 +138,19 @@ def test_power_loss_during_recovery_loses_no_acknowledged_data() -> None:
                 continue
             assert model in allowed
             break
+
+
+@pytest.mark.parametrize("fault", Fault)
+def test_fault_while_writing_zeros_ahead_loses_no_acknowledged_data(fault: Fault) -> None:
+    """The script's segments are so small that their first batch fills them with zeros."""
+    small = Append(count=2, payload_bytes=700)
+    for call in (1, 2, 3):  # The batch, the zeros and the sync.
+        for seed in range(10):
+            files = MemoryFiles()
+            journal = Journal.open(DIRECTORY, files, segment_bytes=3 * len(ZEROS))
+            model = apply_step(journal, Model(), Append(count=1, payload_bytes=len(ZEROS)))
+            files.fail_at(call, fault)
+            with pytest.raises((JournalPoisoned, PowerLoss)):
+                apply_step(journal, model, small)
+            files.crash(Random(seed))
+            recovered(files, [model, model.after(small)])

@@ -11,7 +11,7 @@ from raftsql.raft.messages import ORIGIN, Entry, EntryKind, HardState, Position
 from raftsql.storage.errors import DataDirReplaced, EntriesCompacted, JournalPoisoned
 from raftsql.storage.files import Files
 from raftsql.storage.journal import Journal
-from tests.simulator.faulty_files import Fault, MemoryFiles
+from tests.simulator.faulty_files import Fault, MemoryFile, MemoryFiles
 
 DIRECTORY = Path("/node/journal")
 SMALL = 8192
@@ -332,3 +332,43 @@ def test_first_within_after_reset_is_past_base() -> None:
     journal.save(TERM, entries(1, 5))
     journal.reset(Position(9, 1))
     assert journal.first_within(1 << 30) == 10
+
+
+@pytest.fixture
+def writes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[MemoryFile, range]]:
+    """Record the file and the byte range of each write."""
+    recorded = []
+    write = MemoryFile.write
+
+    def record(file: MemoryFile, offset: int, data: bytes) -> None:
+        recorded.append((file, range(offset, offset + len(data))))
+        write(file, offset, data)
+
+    monkeypatch.setattr(MemoryFile, "write", record)
+    return recorded
+
+
+def test_few_small_saves_reach_unwritten_blocks(writes: list[tuple[MemoryFile, range]]) -> None:
+    """The first sync of a preallocated block also commits the file system's own journal."""
+    files, segment_bytes = MemoryFiles(), 600_000
+    journal = Journal.open(DIRECTORY, files, segment_bytes=segment_bytes)
+    written: set[tuple[MemoryFile, int]] = set()
+    costly_saves = 0
+    for index in range(1, 501):
+        journal.save(TERM, [entry(index, payload=b"x" * 3000)])
+        blocks = {(file, at // 4096) for file, span in writes for at in span[::512]}
+        costly_saves += not blocks <= written
+        written |= blocks
+        writes.clear()
+    assert costly_saves < 15
+    assert {len(files.content(path)) for path in journal.paths[::2]} == {segment_bytes}
+    assert journal.size < 500 * 3300
+    assert len(all_entries(journal)) == 500
+
+
+def test_large_saves_are_written_once(writes: list[tuple[MemoryFile, range]]) -> None:
+    journal = Journal.open(DIRECTORY, MemoryFiles(), segment_bytes=2 << 20)
+    writes.clear()
+    for index in range(1, 11):
+        journal.save(TERM, [entry(index, payload=b"x" * 100_000)])
+    assert sum(len(span) for _, span in writes) <= journal.size
