@@ -168,7 +168,8 @@ async def test_verify_metric_is_cleared_by_later_verification(tmp_path: Path) ->
         await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())
         assert "raftsql_verify_equal 1.0" in host.metrics()
-        await host.database.propose(CommandKind.VERIFY, b"", 10)
+        index, _ = await host.database.propose(CommandKind.VERIFY, b"", 10)
+        await host.database.repair.checksum(index)
         assert "raftsql_verify_equal " not in host.metrics()
 
 

@@ -109,6 +109,8 @@ class AdminService(LeaderService):
         self._restores: Restores | None = None
         self.complete_verifications = 0
         self._verified: dict[str, Any] | None = None
+        self._verifying = 0
+        """The number of running verifications that this node coordinates."""
         self.metrics: Callable[[], str] | None = None
         self.clients: ClientService | None = None
         self.changing_member: MemberGuard = lambda change, force: nullcontext()
@@ -132,12 +134,12 @@ class AdminService(LeaderService):
 
     @property
     def verified(self) -> dict[str, Any] | None:
-        """The summary of the cluster's most recent verification, or None if this node did not
-        coordinate that verification."""
+        """The summary of the cluster's last finished verification, or None if this node did not
+        coordinate it. Another node's verification counts as finished with this node's checksum."""
         if self._database is None or self._verified is None:
             return None
         is_last = self._database.repair.verified_index <= self._verified["index"]
-        return self._verified if is_last else None
+        return self._verified if is_last or self._verifying else None
 
     async def verify(self, seconds: float, *, throttled: bool = False) -> dict[str, Any]:
         """Compare the checksums of all members, and keep a summary for the status.
@@ -145,11 +147,17 @@ class AdminService(LeaderService):
         Raises RequestError if this node is not the leader.
         """
         file_transfer = self.attached(self._file_transfer)
-        report = await backup_service.verify(
-            self.running, file_transfer, seconds, throttled=throttled
-        )
+        self._verified = self.verified  # A summary that is out of date must not reappear.
+        self._verifying += 1
+        try:
+            report = await backup_service.verify(
+                self.running, file_transfer, seconds, throttled=throttled
+            )
+        finally:
+            self._verifying -= 1
         names = ("index", "equal", "complete", "differences", "corrupted")
-        self._verified = {name: report[name] for name in names}
+        if self._verified is None or self._verified["index"] < report["index"]:
+            self._verified = {name: report[name] for name in names}
         if report["complete"]:
             self.complete_verifications += 1
         return report
