@@ -126,3 +126,38 @@ def test_backslash_is_an_escape_except_on_windows(
 ) -> None:
     monkeypatch.setattr(platform, "IS_WINDOWS", is_windows)
     assert platform.split_words(r'C:\new#1 "a b"') == [path, "a b"]
+
+
+def test_notices_a_page_that_is_not_cached(descriptor: int) -> None:
+    os.pwrite(descriptor, b"x" * 8192, 0)
+    os.fsync(descriptor)
+    assert platform.is_cached(descriptor, 0, 8192)
+    try:
+        os.preadv(descriptor, [bytearray(1)], 0, os.RWF_NOWAIT)
+    except (AttributeError, OSError):
+        pytest.skip("this file system can't tell what is cached")
+
+    def misses() -> bool:  # A fast disk may finish the read before the probe returns.
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        return not platform.is_cached(descriptor, 0, 8192)
+
+    wait_until(misses, "a miss")
+
+
+@pytest.mark.parametrize(
+    ("outcome", "is_cached"),
+    [
+        (4096, True),
+        (100, False),
+        (OSError(errno.EAGAIN, "would block"), False),
+        (OSError(errno.ENOTSUP, "not supported"), True),
+    ],
+)
+def test_page_counts_as_cached_unless_the_system_denies_it(
+    monkeypatch: pytest.MonkeyPatch, descriptor: int, outcome: int | OSError, is_cached: bool
+) -> None:
+    monkeypatch.setattr(os, "RWF_NOWAIT", 8, raising=False)
+    monkeypatch.setattr(os, "preadv", Mock(side_effect=[outcome]))
+    assert platform.is_cached(descriptor, 0, 4096) is is_cached
+    monkeypatch.delattr(os, "RWF_NOWAIT")
+    assert platform.is_cached(descriptor, 0, 4096)

@@ -16,7 +16,7 @@ import time
 socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
 for module, names in {
     os: "fdatasync posix_fallocate posix_fadvise copy_file_range splice O_TMPFILE O_DIRECT pipe2"
-    " eventfd memfd_create pidfd_open sched_setaffinity getxattr setxattr",
+    " eventfd memfd_create pidfd_open sched_setaffinity getxattr setxattr RWF_NOWAIT",
     resource: "prlimit",
     select: "epoll",
     socket: "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_CORK TCP_QUICKACK SO_PEERCRED",
