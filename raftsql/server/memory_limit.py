@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from raftsql_common import platform
+
 MAX_WORKERS: Final = 16
 MIN_WORKERS: Final = 2
 """With only one worker, a slow query would hold up all others."""
@@ -50,6 +52,12 @@ def read_limit(root: Path = Path("/")) -> int | None:
         for limit in _find(label + _LIMIT, root / mount / directory / name)
     ]
     return min(limits, default=None)
+
+
+def node_memory_bytes() -> int:
+    """Return the memory that the node can use: the machine's, or its limit if that is lower."""
+    physical = platform.physical_memory_bytes()
+    return min(read_limit() or physical, physical)
 
 
 def _find(pattern: str, path: Path) -> list[str]:

@@ -14,6 +14,7 @@ from raftsql.cli.main import main
 from raftsql.server import logs, memory_limit, serve, settings
 from raftsql.server.memory_limit import read_limit, read_settings
 from raftsql.server.settings import Configuration, SettingsError
+from raftsql_common import platform
 from tests.support.server import parse_settings
 
 MIB = 1 << 20
@@ -118,3 +119,10 @@ def test_logs_the_limit_and_the_settings(
     with caplog.at_level(logging.INFO):
         serve.run(configuration, None, Mock(side_effect=SettingsError("stop before the start")))
     assert re.search(r"900 MiB.*max_read_workers = 7.*1024 MiB", caplog.text)
+
+
+def test_node_has_no_more_memory_than_its_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    physical = platform.physical_memory_bytes()
+    for limit, expected in (None, physical), (2 * physical, physical), (64 * MIB, 64 * MIB):
+        monkeypatch.setattr(memory_limit, "read_limit", Mock(return_value=limit))
+        assert memory_limit.node_memory_bytes() == expected
