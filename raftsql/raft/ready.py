@@ -141,6 +141,7 @@ class PeerStatus(NamedTuple):
     round_trip_ms: int | None
     impairment: Impairment
     is_disk_low: bool
+    applied: int
 
     @property
     def is_stuck(self) -> bool:

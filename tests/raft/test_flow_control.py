@@ -1,0 +1,145 @@
+"""The decisions of flow control. The replica simulator checks that they keep the backlog small."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.raft.flow_control import (
+    BATCH_MS,
+    MAX_DELAY_MS,
+    MAX_SLOWDOWN,
+    MEMORY_MS,
+    TARGET_BACKLOG_MS,
+    UNLIMITED,
+    ApplyMeter,
+    Pace,
+    Throttle,
+    choose_pace,
+)
+from raftsql.raft.messages import NO_NODE, Impairment
+from raftsql.raft.progress import Progress
+
+
+class Follower:
+    """Applies batches on a virtual clock."""
+
+    def __init__(self) -> None:
+        self.meter = ApplyMeter()
+        self.now = 0
+
+    def apply(self, entries: int, *, ms: int, waiting: int = 0) -> None:
+        self.meter.begin(self.now, entries, left_out=waiting)
+        self.now += ms
+        self.meter.finish(self.now, waiting)
+
+    def pace_us(self, unapplied: int) -> int:
+        return self.meter.pace_us(self.now, unapplied)
+
+
+@pytest.fixture
+def overloaded() -> Follower:
+    """A follower that needs 10 ms for each entry, and has a backlog."""
+    follower = Follower()
+    for _ in range(3):
+        follower.apply(5, ms=50, waiting=100)
+    return follower
+
+
+def test_pace_is_the_followers_speed_at_the_target_backlog(overloaded: Follower) -> None:
+    at_target = TARGET_BACKLOG_MS // 10
+    assert overloaded.pace_us(at_target) == 10_000
+    assert 0 < overloaded.pace_us(0) < 10_000 < overloaded.pace_us(2 * at_target)
+    assert overloaded.pace_us(10**9) == MAX_SLOWDOWN * 10_000
+
+
+def test_batches_shrink_to_their_time(overloaded: Follower) -> None:
+    assert overloaded.meter.max_entries == BATCH_MS // 10
+
+
+def test_batches_grow_while_entries_are_cheap() -> None:
+    follower = Follower()
+    for _ in range(5):
+        follower.apply(follower.meter.max_entries, ms=1, waiting=10**6)
+    assert follower.meter.max_entries > 4_096
+
+
+def test_batches_that_are_cut_short_for_another_reason_are_measured() -> None:
+    follower = Follower()
+    for _ in range(3):
+        follower.apply(1, ms=10, waiting=100)
+    assert follower.pace_us(100)
+
+
+def test_follower_that_keeps_up_asks_for_nothing() -> None:
+    follower = Follower()
+    for _ in range(10):
+        follower.apply(200, ms=90)
+    assert follower.pace_us(200) == 0
+
+
+def test_follower_stops_asking_after_it_has_caught_up(overloaded: Follower) -> None:
+    for _ in range(3 * MEMORY_MS // 20):
+        overloaded.apply(2, ms=20)
+    assert overloaded.pace_us(2) == 0
+
+
+def test_one_long_write_does_not_slow_the_writes_behind_it() -> None:
+    follower = Follower()
+    follower.apply(1, ms=7_000, waiting=1_400)
+    assert follower.pace_us(1_400) == 0
+    follower.apply(1, ms=0, waiting=1_399)
+    assert follower.pace_us(1_399) == 0
+
+
+def test_series_of_long_writes_is_measured() -> None:
+    follower = Follower()
+    for waiting in range(5, 8):
+        follower.apply(1, ms=1_200, waiting=waiting)
+    assert follower.pace_us(7) >= 1_200_000
+
+
+def test_follower_stops_asking_while_it_makes_no_progress(overloaded: Follower) -> None:
+    overloaded.meter.begin(overloaded.now, 5, left_out=100)
+    overloaded.now += 2 * MEMORY_MS
+    assert overloaded.pace_us(10_000) == 0
+
+
+def peer(pace_us: int, applied: int = 0, impairment: Impairment = Impairment.NONE) -> Progress:
+    return Progress(1, 0, applied=applied, impairment=impairment, pace_us=pace_us)
+
+
+def test_follows_fastest_follower_that_can_serve() -> None:
+    behind = peer(0, impairment=Impairment.BEHIND)
+    assert choose_pace({2: peer(900, 9), 3: peer(500), 4: behind}, voters=5) == Pace(3, 500)
+
+
+def test_follows_most_advanced_follower_if_none_can_serve() -> None:
+    peers = {2: peer(900, 9, Impairment.BEHIND), 3: peer(0, 2, Impairment.STUCK)}
+    assert choose_pace(peers, voters=3) == Pace(2, 900)
+
+
+@pytest.mark.parametrize(("reporting", "voters"), [(0, 1), (1, 2), (1, 3), (2, 5)])
+def test_no_limit_if_other_voters_cannot_elect_a_leader(reporting: int, voters: int) -> None:
+    assert choose_pace({node: peer(900) for node in range(reporting)}, voters) == UNLIMITED
+
+
+def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None:
+    throttle, pace, now = Throttle(), Pace(2, 10_000), 5_000
+    assert throttle.admits(now, UNLIMITED, last_index=0)
+    assert throttle.delays_for(now) == NO_NODE
+    for index in range(1, 101):
+        if not throttle.admits(now, pace, index):
+            assert throttle.retry_at is not None
+            now = throttle.retry_at
+            throttle.end_delay(now)
+            assert throttle.admits(now, pace, index)
+    assert now == 5_000 + 100 * 10 - BATCH_MS
+    assert throttle.delayed_ms == {2: now - 5_000}
+    assert throttle.delays_for(now) == 2
+    assert throttle.delays_for(now + 2 * MAX_DELAY_MS) == NO_NODE
+
+
+def test_limits_batch_to_target_backlog() -> None:
+    assert UNLIMITED.limit_batch(2_000) == 2_000
+    assert Pace(2, 10_000).limit_batch(2_000) == TARGET_BACKLOG_MS // 10
+    assert Pace(2, 2**64 - 1).limit_batch(2_000) == 1
