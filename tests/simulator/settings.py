@@ -1,7 +1,7 @@
 """The parameters that a seed chooses: cluster size, limits, latencies and fault rates.
 
 The Raft core uses its production heartbeat and election timeouts. The core's size limits are often
-tiny, in order to exercise flow control, compaction and snapshots constantly.
+tiny, in order to exercise full windows, compaction and snapshots constantly.
 """
 
 from __future__ import annotations

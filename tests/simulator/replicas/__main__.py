@@ -30,6 +30,7 @@ def main() -> int:
     parser.add_argument("--corrupt", action="store_true", help="Repeatedly corrupt one node's data")
     parser.add_argument("--chunked", action="store_true", help="Use a tiny chunk size")
     parser.add_argument("--mixed", action="store_true", help="Restart nodes with other builds")
+    parser.add_argument("--slow", action="store_true", help="Let followers apply entries slowly")
     parser.add_argument(
         "--injected-bugs", action="store_true", help="Check that every injected bug is detected"
     )
@@ -39,10 +40,10 @@ def main() -> int:
         return report_injected_bugs(options.jobs)
     single_seed = options.seed is not None
     seeds = [options.seed] if single_seed else range(options.start, options.start + options.seeds)
-    modes = {"corrupt": options.corrupt, "chunked": options.chunked, "mixed": options.mixed}
+    modes = {mode: getattr(options, mode) for mode in ("corrupt", "chunked", "mixed", "slow")}
     command = " ".join([parser.prog, *(f"--{mode}" for mode, is_on in modes.items() if is_on)])
     started = time.perf_counter()
-    failed = counts = transactions = reads = snapshots = crashes = mixed_commits = 0
+    failed = counts = transactions = reads = snapshots = crashes = mixed_commits = throttled = 0
     concurrent_commits: Counter[str] = Counter()
     maintenance: Counter[str] = Counter()
     run = partial(simulate, trace=options.verbose and single_seed, **modes)
@@ -51,6 +52,7 @@ def main() -> int:
         counts, transactions = counts + outcome.counts, transactions + outcome.transactions
         reads, snapshots = reads + outcome.reads, snapshots + outcome.snapshots
         crashes += outcome.crashes
+        throttled += outcome.throttled
         maintenance += outcome.maintenance
         mixed_commits += outcome.mixed_commits.total()
         if outcome.failure is not None:
@@ -67,6 +69,8 @@ def main() -> int:
     print(f"COMMITs of concurrent transactions: {endings or 'none'}")
     print(f"Commits that were pending with the other kind of writer: {mixed_commits}")
     print(f"Maintenance: {dict(maintenance)}")
+    if options.slow:
+        print(f"Seeds in which flow control delayed the steady load: {throttled}")
     return 1 if failed else 0
 
 

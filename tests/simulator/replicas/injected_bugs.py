@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 from unittest.mock import ANY, patch
@@ -22,9 +22,12 @@ from raftsql.engine.writes.replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
 from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.engine.writes.uncommitted import Executed, UncommittedWork
+from raftsql.raft import leader
+from raftsql.raft.flow_control import ApplyMeter, Pace
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
+from raftsql.raft.progress import Progress
 from raftsql.replica.handover import Handover
 from raftsql.replica.health import RepairStatus
 from raftsql.replica.repair.rules import Repair
@@ -90,16 +93,21 @@ def _finds_no_session_result(
     return None
 
 
-def _ignores_holder(self: WriteLock, now_ms: int) -> None:
+def _ignores_holder(self: WriteLock, node: Node) -> None:
     batch = self._next_batch
     if self.holder is not None and batch is not None and batch.can_execute:
         self._queue.remove(batch)
         self._queue.appendleft(batch)
         self.holder = None
-    _grant(self, now_ms)
+    _grant(self, node)
 
 
 _grant = WriteLock.grant
+
+
+def _follows_slowest(reporting: Mapping[int, Progress], voters: int) -> Pace:
+    paces = [Pace(node, peer.pace_us) for node, peer in reporting.items()]
+    return max(paces, key=lambda pace: pace.entry_us, default=Pace())
 
 
 def _reports_unknown_as_failed(self: PendingWrites, leader: int) -> None:
@@ -241,6 +249,11 @@ def _obeys_any_leader(self: LocalVacuum, index: int, term: int, *, start: bool) 
 
 _respond = LocalVacuum.respond
 
+FLOW_CONTROL_BUGS: dict[str, tuple[object, str, object]] = {
+    "there is no flow control": (ApplyMeter, "pace_us", lambda *_: 0),
+    "flow control follows the slowest follower": (leader, "choose_pace", _follows_slowest),
+}
+
 BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
         PendingReads, "_serve_or_wait", _reads_do_not_wait,
@@ -293,6 +306,7 @@ BUGS: dict[str, Patch] = {
     ),
     **CHUNK_BUGS,
     **REPAIR_BUGS,
+    **FLOW_CONTROL_BUGS,
 }  # fmt: skip
 
 
@@ -329,6 +343,8 @@ KNOWN_SEEDS: dict[str, int] = {
     "a stuck node copies from a minority": 2,
     "a node that copied an entry counts toward the majority": 6,
     "a snapshot from the leader overwrites a stuck node": 18,
+    "there is no flow control": 5,
+    "flow control follows the slowest follower": 15,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
 
@@ -344,9 +360,10 @@ def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:
     """Inject a bug, and return the outcome of the first seed that fails, or None."""
     scenario = SCENARIOS.get(name, Scenario.RANDOM_FAULTS)
     corrupt = name in REPAIR_BUGS and name not in SCENARIOS  # A scenario chooses its own victim.
+    chunked, slow = name in CHUNK_BUGS, name in FLOW_CONTROL_BUGS
     with injected(name):
         for seed in (KNOWN_SEEDS.get(name, DEFAULT_SEED), *range(1, max_seeds)):
-            outcome = simulate(seed, corrupt=corrupt, chunked=name in CHUNK_BUGS, scenario=scenario)
+            outcome = simulate(seed, corrupt=corrupt, chunked=chunked, slow=slow, scenario=scenario)
             if outcome.failure is not None:
                 assert_bug_is_current(name, outcome.details)
                 return outcome

@@ -1,0 +1,174 @@
+"""Followers that apply entries slowly, and the checks of flow control under a steady load.
+
+Each node needs its own time to replay an entry that another leader has executed. When the random
+faults have ended, writers offer several times what a slow node can apply:
+
+- Writes never pause for two seconds.
+- The best follower's backlog returns to its bound, and stays there.
+- The writers still get most of that follower's speed. If it is fast, no write is delayed.
+- After the leader crashes, writes continue within two seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftsql.raft.messages import Entry
+from tests.simulator.network import SlowLink
+from tests.simulator.replicas.clients import Client, Script
+from tests.simulator.replicas.process import Process
+from tests.simulator.timeline import MS
+
+if TYPE_CHECKING:
+    from tests.simulator.replicas.simulation import ReplicaSimulation
+
+ENTRY_US = (4 * MS, 10 * MS, 25 * MS, 60 * MS)
+"""The mean times in which slow nodes replay an entry. Each simulation uses one of them."""
+
+BOUND_MS = 600
+"""The bound of the backlog, which swings around its target."""
+
+STEADY_MS = 3_000
+MAX_PAUSE_MS = 2_000
+HOPELESS_MS = 20_000
+"""A backlog that the start of the load can't explain."""
+
+MAX_RETURN_MS = 3 * HOPELESS_MS
+
+
+class SlowFollowers:
+    """The speeds of one simulation's nodes, and its steady load."""
+
+    def __init__(self, sim: ReplicaSimulation, seed: int) -> None:
+        self._sim = sim
+        rng = self._rng = Random(f"slow followers {seed}")
+        self.entry_us = rng.choice(ENTRY_US)
+        self.is_running = False
+        self._written_at = 0
+        self._writers: list[_Writer] = []
+        fast = rng.sample(list(sim.processes), rng.choice([0, 0, 0, 1, 2]))
+        self._mean_us = {
+            node: 0 if node in fast else round(self.entry_us * rng.uniform(1, 1.5))
+            for node in sim.processes
+        }
+
+    def replay_us(self, process: Process, entries: Sequence[Entry]) -> int:
+        """Return the time that a node needs for the entries that it has not executed itself."""
+        count = sum(not (process.leads and entry.term == process.term) for entry in entries)
+        return round(count * self._mean_us[process.id] * self._rng.uniform(0.7, 1.3))
+
+    def run_steady_load(self) -> None:
+        sim, rng = self._sim, self._rng
+        sim.advance(STEADY_MS)  # The last faults end by themselves.
+        sim.wait(lambda: all(p.node and p.node.leader for p in sim.processes.values()), "a leader")
+        latency_us = rng.choice([0, 0, 10 * MS, 75 * MS])
+        for link in ((a, b) for a in sim.processes for b in sim.processes if a != b):
+            sim.network.slow[link] = SlowLink(100 << 20, latency_us)
+        # Each writer waits for a round trip, so a longer one takes more writers.
+        overload = rng.choice([2, 4, 8])
+        writers = min(64, max(rng.choice([4, 16]), 3 * overload * latency_us // self.entry_us))
+        think_us = max(MS, writers * self.entry_us // overload - 3 * latency_us)
+        self.is_running = True
+        for number in range(writers):
+            writer = _Writer(sim, 100 + number, think_us=think_us, uses_transactions=not latency_us)
+            self._writers.append(writer)
+            sim.active_clients.add(writer)
+            writer.begin()
+        index = self._commit_index()
+        sim.wait(lambda: self._commit_index() > index, "the first write", MAX_RETURN_MS)
+        self._written_at = sim.timeline.now
+        self._wait_for_steady_backlog()
+        self._fail_over()
+        self.is_running = False
+        self._mean_us = dict.fromkeys(self._mean_us, 0)  # The slowest backlog has no bound.
+
+    def _wait_for_steady_backlog(self) -> None:
+        sim = self._sim
+        began = since = sim.timeline.now
+        index, delayed_ms = self._commit_index(), self._delayed_ms()
+        while sim.timeline.now - since < STEADY_MS * MS:
+            self._advance()
+            backlog_ms, mean_us = self._best_follower()
+            is_late = sim.timeline.now - began > MAX_RETURN_MS * MS
+            if backlog_ms > HOPELESS_MS or is_late:
+                raise AssertionError(f"flow control: the smallest backlog is {backlog_ms} ms")
+            if backlog_ms > BOUND_MS or sim.timeline.now - began < STEADY_MS * MS:
+                since = sim.timeline.now
+                index, delayed_ms = self._commit_index(), self._delayed_ms()
+        if self._delayed_ms() > delayed_ms:
+            assert mean_us, "flow control: writes are delayed, although a follower is fast"
+            share = (self._commit_index() - index) * mean_us / (STEADY_MS * MS)
+            assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
+            sim.throttled = True
+
+    def _fail_over(self) -> None:
+        sim = self._sim
+        leader = sim.leader()
+        assert leader is not None
+        sim.network.slow.clear()  # The promise is for a local network.
+        leader.crash()
+        for process in sim.processes.values():
+            if process.node is not None:
+                process.node.report_process_exit(leader.id, process.clock.now())
+                process.pump()
+        for _ in range(STEADY_MS // 50):
+            self._advance()
+        leader.start()
+
+    def _advance(self) -> None:
+        sim = self._sim
+        before = self._responses
+        sim.advance(50)
+        if self._responses > before:
+            self._written_at = sim.timeline.now
+        assert sim.timeline.now - self._written_at < MAX_PAUSE_MS * MS, (
+            f"flow control: writes have paused for {MAX_PAUSE_MS} ms"
+        )
+
+    @property
+    def _responses(self) -> int:
+        """The number of acknowledged increments and opened sessions."""
+        opened = sum(bool(writer.session) for writer in self._writers)
+        return opened + sum(self._sim.oracle.acknowledged.values())
+
+    def _commit_index(self) -> int:
+        return max(p.node.log.committed for p in self._sim.processes.values() if p.node)
+
+    def _delayed_ms(self) -> int:
+        replicas = (process.replica for process in self._sim.processes.values())
+        return sum(replica.lock.throttle.delayed_ms.total() for replica in replicas if replica)
+
+    def _best_follower(self) -> tuple[int, int]:
+        """Return the smallest backlog in milliseconds, and that follower's time per entry."""
+        backlogs = []
+        for process in self._sim.processes.values():
+            if process.node is not None and not process.leads:
+                log, mean_us = process.node.log, self._mean_us[process.id]
+                backlogs.append(((log.committed - log.applied) * mean_us // MS, mean_us))
+        return min(backlogs)
+
+
+class _Writer(Client):
+    """A client that only increments counters on the leader, as long as the steady load lasts."""
+
+    def __init__(
+        self, sim: ReplicaSimulation, number: int, *, think_us: int, uses_transactions: bool
+    ) -> None:
+        super().__init__(sim, number)
+        self._think_us = think_us
+        self._uses_transactions = uses_transactions and number % 4 == 0
+
+    def _run(self) -> Script:
+        sim = self.sim
+        assert sim.slow_followers is not None
+        yield from self._open_session()
+        while sim.slow_followers.is_running:
+            yield sim.rng.randrange(1, 2 * self._think_us)
+            yield from (
+                self._increment_in_transaction() if self._uses_transactions else self._increment()
+            )
+
+    def _choose_node(self) -> Process:
+        return self.sim.leader() or super()._choose_node()
