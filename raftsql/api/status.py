@@ -37,6 +37,7 @@ class DatabaseSummary(msgspec.Struct):
     ready: bool = False
     blocked_writes: BlockedWrites | None = None
     write_lock_holder: WriteLockHolder | None = None
+    writes_delayed_for: int | None = None
 
 
 class NodeStatus(DatabaseStatus, kw_only=True):

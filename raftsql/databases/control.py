@@ -123,6 +123,7 @@ def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
         memory_bytes=status.memory_bytes,
         blocked_writes=status.blocked_writes,
         write_lock_holder=status.write_lock_holder if status.blocked_writes else None,
+        writes_delayed_for=status.writes_delayed_for,
     )
 
 

@@ -77,7 +77,7 @@ METRICS: Final = (
     Spec(
         "raft_peer_lag_entries",
         GAUGE,
-        "Number of entries by which a member is behind the leader (leader only)",
+        "Number of committed entries that a member has not applied (leader only)",
         ("peer",),
     ),
     Spec(
@@ -199,6 +199,12 @@ METRICS: Final = (
         COUNTER,
         "Time during which a write had been waiting for the write lock for more than a second",
     ),
+    Spec(
+        "writes_delayed_seconds_total",
+        COUNTER,
+        "Time for which this leader has delayed writes, so that a follower can keep up",
+        ("peer",),
+    ),
     Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),
     Spec("sessions", GAUGE, "Number of client sessions kept in the cluster to deduplicate retries"),
     Spec("archive_age_seconds", GAUGE, "Time since the archive was last up to date (leader only)"),
@@ -293,7 +299,6 @@ def _node_values(status: NodeStatus) -> dict[str, Any]:
 
 
 def _raft_values(status: NodeStatus) -> dict[str, Any]:
-    last = status.last_index
     holder = status.write_lock_holder
     voters = sum(member.voter for member in status.members)
     peers = [m for m in status.members if m.match_index is not None and m.node_id != status.node_id]
@@ -309,7 +314,9 @@ def _raft_values(status: NodeStatus) -> dict[str, Any]:
         "raft_leader_id": status.leader or 0,
         "raft_lease_valid": status.lease_valid,
         "raft_members": {"voter": voters, "learner": len(status.members) - voters},
-        "raft_peer_lag_entries": {m.node_id: max(0, last - (m.match_index or 0)) for m in peers},
+        "raft_peer_lag_entries": {
+            m.node_id: max(0, status.commit_index - (m.applied_index or 0)) for m in peers
+        },
         "raft_peer_last_contact_seconds": {
             m.node_id: (m.last_contact_ms or 0) / 1000 for m in peers
         },

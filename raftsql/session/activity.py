@@ -135,7 +135,12 @@ class ActivityMonitor:
         self._database.flush()
 
     def blocked_writes(self) -> BlockedWrites | None:
-        """Return the waiting writers if one of them has waited for BLOCKED_SECONDS."""
+        """Return the waiting writers if one of them has waited for BLOCKED_SECONDS.
+
+        Writers that flow control delays are not blocked, because no other client is the cause.
+        """
+        if self._database.delays_writes:
+            return None
         now, longest = perf_counter(), 0.0
         for stream in self._streams:
             for request, arrived in stream.requests.running():
@@ -160,7 +165,7 @@ class ActivityMonitor:
             self._log_if_long(previous)
         if holder is None:
             return
-        if holder.blocked_writers:
+        if holder.blocked_writers and not self._database.delays_writes:
             self._metrics.blocker = holder.client, now
         if holder.idle_seconds >= MIN_IDLE_SECONDS:
             row = self._metrics.statements[holder.statement or BEGIN]

@@ -35,6 +35,24 @@ def test_healthy_cluster_has_no_problems() -> None:
     assert health(three_nodes()) == ["healthy: 3 of 3 voters working, tolerates 1 failure"]
 
 
+def test_names_follower_for_which_writes_are_delayed() -> None:
+    statuses = three_nodes()
+    statuses[1]["writes_delayed_for"] = 3
+    verdict, problem = health(statuses, through=2)
+    assert verdict == "degraded: writes are delayed"
+    assert "node 3" in problem
+
+
+def test_names_other_database_whose_writes_are_delayed() -> None:
+    statuses = three_nodes()
+    shop = admin_pb2.DatabaseSummary(name="shop", id="1", leader=2, voters=[1, 2, 3])
+    statuses[1]["databases"] = [to_dict(shop)]
+    statuses[2]["databases"] = [to_dict(shop) | {"writes_delayed_for": 3}]
+    verdict, problem = health(statuses)
+    assert verdict == "degraded: database shop is degraded"
+    assert "delays writes so that node 3" in problem
+
+
 def test_silent_voter_uses_up_fault_tolerance() -> None:
     statuses = three_nodes()
     del statuses[3]

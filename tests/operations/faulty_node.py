@@ -4,6 +4,7 @@
 - If the file `DATA_DIR.fails` exists, entries that contain `MARK` fail with SQLITE_INTERNAL.
 - If the file `DATA_DIR.crashes` exists, `sin` kills the node.
 - While the file `DATA_DIR.paused` exists, `sin` blocks, and so does receiving a file.
+- While the file `DATA_DIR.slow` exists, applying takes `SLOW_SECONDS` more for each entry.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from raftsql.raft.messages import Entry
 from raftsql.replica.files.file_store import PartialFile
 
 MARK = b"fail to apply"
+
+SLOW_SECONDS = 0.05
 
 
 def inject(directory: Path) -> None:
@@ -62,6 +65,8 @@ def inject(directory: Path) -> None:
             error.result = error.extendedresult = apsw.SQLITE_INTERNAL
             with self.guard:
                 raise error
+        if directory.with_suffix(".slow").exists():
+            time.sleep(SLOW_SECONDS * len(entries))
         return original_apply(self, entries, **options)
 
     PartialFile.write = write  # type: ignore[method-assign]

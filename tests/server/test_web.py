@@ -149,6 +149,7 @@ async def test_leader_reports_every_declared_metric(
             "raft_peer_lag_entries",
             "raft_peer_last_contact_seconds",
             "raft_peer_round_trip_seconds",
+            "writes_delayed_seconds_total",
         ]
         assert families["raftsql_raft_is_leader"].samples[0].value == 1
         assert families["raftsql_journal_sync_duration_seconds"].type == "histogram"

@@ -208,15 +208,20 @@ def _databases(local: NodeStatus, fresh: Mapping[int, NodeStatus]) -> list[dict[
         latest = max(by_node.values(), key=lambda d: (d.term, not d.problem))
         problems = [f"node {node}: {d.problem}" for node, d in by_node.items() if d.problem]
         blocked = ["writes are blocked"] if any(d.blocked_writes for d in by_node.values()) else []
+        delayed = [_delayed(n) for d in by_node.values() if (n := d.writes_delayed_for)]
         return {
             "name": own.name,
             "leader": latest.leader,
             "ready_nodes": len(by_node) - len(problems),
             "size_bytes": latest.size_bytes,
-            "problem": "; ".join(problems + blocked) or None,
+            "problem": "; ".join(problems + blocked + delayed) or None,
         }
 
     return list(map(describe, local.databases))
+
+
+def _delayed(follower: int) -> str:
+    return f"writes are delayed so that node {follower} can keep up"
 
 
 def _member(
@@ -266,6 +271,8 @@ def alerts(
             messages.append(f"node {node} is not ready: {status.unready_reason}")
         if status.blocked_writes:
             messages.append("writes are blocked; the Statements view shows what is running")
+        if status.writes_delayed_for:
+            messages.append(_delayed(status.writes_delayed_for))
         if (status.last_verify or {}).get("equal") is False:
             messages.append("the replicas have diverged; run `raftsql verify` for details")
         messages += [f"node {node}: {problem}" for problem in status.problems]
