@@ -1,11 +1,11 @@
-"""A model of a cloud volume: a real file system on a block device with limited MB/s and IOPS.
+"""A model of a cloud volume: a real file system on a block device with latency and rate limits.
 
     ext4 -> a loop device -> a FUSE file that delays each request -> an image in memory
 
-The limit is below the page cache and the block queue, so it also covers the kernel's writeback and
-the file system's journal. The device has no base latency, and can lose power. Only the power cut
-tests give it a write cache. Creating one needs root, and a private mount namespace (see
-`hosts.isolate`).
+The limits are below the page cache and the block queue, so they also cover the kernel's writeback
+and the file system's journal. Requests wait out their latency concurrently, so one reader gets a
+third of the IOPS. The device can lose power. Only the power cut tests give it a write cache.
+Creating one needs root, and a private mount namespace (see `hosts.isolate`).
 """
 
 from __future__ import annotations
@@ -16,9 +16,12 @@ import fcntl
 import multiprocessing
 import os
 import random
+import select
+import signal
 import struct
 import tempfile
 import time
+from collections import deque
 from contextlib import ExitStack, suppress
 from enum import IntEnum
 from pathlib import Path
@@ -28,11 +31,15 @@ from benchmarks.systems.base import output_of, wait_for
 
 BYTES_PER_SECOND = 125_000_000
 IOPS = 3_000
+LATENCY_SECONDS = 0.001
 IMAGE_BYTES = 16 << 30
 CREDIT_SECONDS = 0.02
 """The time that a disk may make up for after its process was delayed."""
+OVERHEAD_SECONDS = 0.0001
+"""The part of the latency that a request spends in the loop device and in FUSE."""
 
 _LOOP_CTL_ADD, _LOOP_CTL_REMOVE = 0x4C80, 0x4C81
+_PR_SET_PDEATHSIG, _PR_SET_TIMERSLACK = 1, 29
 _PUNCH_HOLE = 3
 _BLOCK_BYTES = 4096
 
@@ -111,7 +118,8 @@ class Disk:
 
         undo.callback(wait_for, remove, "the loop device to be released")
         device = Path(f"/dev/loop{number}")
-        output_of("losetup", device, file)
+        # Without direct I/O, a loop device passes on one request at a time.
+        output_of("losetup", "--direct-io=on", device, file)
         undo.callback(output_of, "losetup", "--detach", device)
         return device
 
@@ -128,7 +136,10 @@ class Disk:
             self._set("bdi/max_ratio", 100)
 
     def limit(self, speed: float) -> None:
-        """Limit the disk to a multiple of `BYTES_PER_SECOND` and `IOPS`, or not at all for 0."""
+        """Limit the disk to a multiple of `BYTES_PER_SECOND` and `IOPS`, or not at all for 0.
+
+        The latency is the same at every speed except 0.
+        """
         self._state.speed = speed
 
     @property
@@ -175,13 +186,24 @@ class _Opcode(IntEnum):
 
 
 _MAX_WRITE_BYTES = 1 << 20
-_BIG_WRITES = 1 << 5
-_MAX_PAGES = 1 << 22
+_MAX_IN_FLIGHT = 1024
+"""More than the block queue holds."""
+_BIG_WRITES, _ASYNC_DIO, _MAX_PAGES = 1 << 5, 1 << 15, 1 << 22
+_FEATURES = _BIG_WRITES | _ASYNC_DIO | _MAX_PAGES
 _DIRECT_IO = 1
 
 _FIXED_REPLIES = {
     _Opcode.INIT: struct.pack(
-        "IIIIHHIIH34x", 7, 31, 0, _BIG_WRITES | _MAX_PAGES, 16, 12, _MAX_WRITE_BYTES, 1, 256
+        "IIIIHHIIH34x",
+        7,
+        31,
+        0,
+        _FEATURES,
+        _MAX_IN_FLIGHT,
+        _MAX_IN_FLIGHT,
+        _MAX_WRITE_BYTES,
+        1,
+        256,
     ),
     _Opcode.GETATTR: struct.pack(
         "Q8xQQQ36xII12xI4x", 3600, 1, IMAGE_BYTES, IMAGE_BYTES // 512, 0o100600, 1, 4096
@@ -192,33 +214,69 @@ _FIXED_REPLIES = {
 }
 """The structures `fuse_init_out`, `fuse_attr_out`, `fuse_open_out` and `fuse_statfs_out`."""
 
+_TRANSFERS = _Opcode.READ, _Opcode.WRITE
 _UNANSWERED = _Opcode.FORGET, _Opcode.INTERRUPT, _Opcode.BATCH_FORGET
 _REQUEST, _REPLY = struct.Struct("4xIQ"), struct.Struct("IiQ")
 _OFFSET_AT, _DATA_AT = 48, 80
 
 
 class _Server:
-    """Serves one file, whose requests each take the time for their bytes or for one operation."""
+    """Serves one file. A request takes effect at once, and its reply is held until it is due."""
 
     def __init__(self, fuse: int, state: _State) -> None:
         self._fuse = fuse
         self._state = state
         self._free_at = 0.0
+        self._held: deque[tuple[float, list[bytes]]] = deque()
+        """The replies with their due times, in ascending order."""
 
     def run(self) -> None:
         os.setsid()  # The disk must outlast a Ctrl-C, so that it can be unmounted.
-        libc.prctl(1, 9)  # PR_SET_PDEATHSIG and SIGKILL: it must not outlast its parent.
+        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # It must not outlast its parent.
+        libc.prctl(_PR_SET_TIMERSLACK, 1)
+        with suppress(PermissionError):  # A real disk doesn't wait for a core.
+            os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
         self._image = libc.memfd_create(b"disk", 0)  # Some builds of Python lack this function.
         os.ftruncate(self._image, IMAGE_BYTES)
         request = memoryview(bytearray(2 * _MAX_WRITE_BYTES))
         with suppress(OSError):  # The file was unmounted.
-            while os.readv(self._fuse, [request]):
-                opcode, unique = _REQUEST.unpack_from(request)
-                if opcode not in _UNANSWERED:
-                    reply = self._handle(opcode, request)
-                    error, body = (-errno.ENOSYS, b"") if reply is None else (0, reply)
-                    header = _REPLY.pack(_REPLY.size + len(body), error, unique)
-                    os.writev(self._fuse, [header, body])
+            while True:
+                while self._held and self._held[0][0] <= time.monotonic():
+                    os.writev(self._fuse, self._held.popleft()[1])
+                if self._has_request_before_next_reply():
+                    os.readv(self._fuse, [request])
+                    self._accept(request)
+
+    def _has_request_before_next_reply(self) -> bool:
+        if not self._held:
+            return True
+        # select() has a resolution of microseconds. poll() and epoll round up to milliseconds.
+        timeout = max(0.0, self._held[0][0] - time.monotonic())
+        return bool(select.select([self._fuse], [], [], timeout)[0])
+
+    def _accept(self, request: memoryview) -> None:
+        opcode, unique = _REQUEST.unpack_from(request)
+        if opcode in _UNANSWERED:
+            return
+        due = self._due_time(opcode, request)
+        result = self._handle(opcode, request)
+        error, body = (-errno.ENOSYS, b"") if result is None else (0, result)
+        reply = [_REPLY.pack(_REPLY.size + len(body), error, unique), body]
+        if due is None:
+            os.writev(self._fuse, reply)
+        else:
+            self._held.append((due, reply))
+
+    def _due_time(self, opcode: int, request: memoryview) -> float | None:
+        """Charge a request the time for its bytes or for one operation. None means no delay."""
+        speed = self._state.speed
+        if opcode not in _TRANSFERS or not speed or not self._state.has_power:
+            return None
+        _, size = struct.unpack_from("QI", request, _OFFSET_AT)
+        now = time.monotonic()
+        seconds = max(size / BYTES_PER_SECOND, 1 / IOPS) / speed
+        self._free_at = max(self._free_at, now - CREDIT_SECONDS) + seconds
+        return max(self._free_at, now + LATENCY_SECONDS - OVERHEAD_SECONDS)
 
     def _handle(self, opcode: int, request: memoryview) -> bytes | None:
         if opcode == _Opcode.FALLOCATE:  # A discard.
@@ -226,24 +284,15 @@ class _Server:
                 offset, size = struct.unpack_from("QQ", request, _OFFSET_AT)
                 libc.fallocate(self._image, _PUNCH_HOLE, offset, size)
             return b""
-        if opcode not in (_Opcode.READ, _Opcode.WRITE):
+        if opcode not in _TRANSFERS:
             return _FIXED_REPLIES.get(opcode)
         offset, size = struct.unpack_from("QI", request, _OFFSET_AT)
-        self._delay(size)
         if opcode == _Opcode.READ:
             return os.pread(self._image, size, offset)
         if self._state.has_power:
             os.pwrite(self._image, request[_DATA_AT : _DATA_AT + size], offset)
             self._state.written_bytes += size
         return struct.pack("I4x", size)
-
-    def _delay(self, size: int) -> None:
-        if (speed := self._state.speed) and self._state.has_power:
-            now = time.monotonic()
-            seconds = max(size / BYTES_PER_SECOND, 1 / IOPS) / speed
-            self._free_at = max(self._free_at, now - CREDIT_SECONDS) + seconds
-            if self._free_at - now > 0.001:  # A shorter sleep would take too long.
-                time.sleep(self._free_at - now)
 
 
 class _CachingServer(_Server):
