@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from benchmarks import results
 from benchmarks.results import CONCURRENT, ETCD, LOCAL, POSTGRESQL, RAFTSQL, RQLITE, SQLITE
 from benchmarks.systems.base import Table
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.checkout import Checkout
+from benchmarks.workloads.cold import CachedRead, ColdRecords
 from benchmarks.workloads.orm import DJANGO_CLASSES, SQLALCHEMY_CLASSES, Page, StatementClass
 from benchmarks.workloads.records import BulkLoad, Insert, ReadUpdate, Ycsb
 from benchmarks.workloads.tpcc import TpcC
@@ -21,6 +23,8 @@ FAILOVER = (RAFTSQL, RQLITE, ETCD)
 WITH_DQLITE = (RAFTSQL, results.DQLITE, POSTGRESQL)
 WITH_PATRONI = (RAFTSQL, results.PATRONI, results.PATRONI_TIGHT)
 CRASH, SWITCHOVER = "patroni-crash", "patroni-switchover"
+COLD_FAILOVER, COLD_TRANSACTIONS = "cold-failover", "cold-transactions"
+COLD_CACHED_READ = "cold-cached-read"
 
 TASK_COUNTS = (1, 8, 64, 256)
 CLUSTER_SIZES = {
@@ -31,6 +35,7 @@ CLUSTER_SIZES = {
 }
 DATABASE_SIZES_MB = (5, 50, 500)
 LARGE_MB = 5000
+COLD_MB = 1600
 DATABASES = 16
 PEOPLE = 5000
 BIG_TABLE = Table("big", fields=1)
@@ -155,6 +160,25 @@ def size_scaling(megabytes: int, shrink: int = 1) -> list[Scenario]:
         Scenario(f"size-read-{megabytes}", "Reads by key, 64 tasks", read, tasks=64),
         Scenario(f"size-update-{megabytes}", "Updates by key, 64 tasks", update, tasks=64),
     ]
+
+
+def cold_table(shrink: int = 1, read_fraction: float = 1.0) -> ColdRecords:
+    return ColdRecords(BIG_TABLE, big_records(COLD_MB, shrink), read_fraction, BIG_RECORD_BYTES)
+
+
+def cold_comparisons(shrink: int = 1) -> list[Scenario]:
+    """Return the scenarios with more data than memory. The first one loads the large table."""
+    reads, updates = cold_table(shrink), cold_table(shrink, read_fraction=0.0)
+    cached = CachedRead(BIG_TABLE, reads.records, 1.0, BIG_RECORD_BYTES, background_clients=32)
+    scenario = partial(Scenario, systems=(RAFTSQL, POSTGRESQL), networks=[results.OWN_DISKS])
+    return [
+        scenario("cold-read", "Random reads per second, 32 clients", reads, processes=32),
+        scenario(COLD_CACHED_READ, "A cached read beside them, median (ms)", cached, processes=33),
+        scenario("cold-insert-1", "Inserts of 3 KB per second, 1 client", Insert(3000)),
+        scenario("cold-insert-16", "Inserts of 1 KB per second, 16 clients", Insert(1000),
+                 processes=16),
+        scenario("cold-update", "Random updates per second, 16 clients", updates, processes=16),
+    ]  # fmt: skip
 
 
 def big_records(megabytes: int, shrink: int) -> int:

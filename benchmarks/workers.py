@@ -84,9 +84,12 @@ class Worker:
             self._runner.run(_run_tasks(self._operations, sample))
         else:
             (operation,) = self._operations
+            think_seconds = self._job.workload.think_seconds(self._number)
             while (started := time.monotonic()) < sample.end:
                 operation()
                 sample.record(started)
+                if think_seconds:
+                    time.sleep(think_seconds)
         sample.retried = sum(client.retried for client in self._active)
         return sample
 

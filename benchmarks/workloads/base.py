@@ -43,6 +43,10 @@ class Workload(ABC):
     def operation(self, client: Any, rng: Random, number: int) -> Operation:
         """Return the operation for client number `number`, which is a Client or an AsyncClient."""
 
+    def think_seconds(self, number: int) -> float:
+        """Return the time that blocking client number `number` waits between two operations."""
+        return 0.0
+
     def count_rows(self, client: Client) -> int:
         return client.count(self.growing_table) if self.growing_table else 0
 

@@ -23,11 +23,14 @@ class Insert(Workload):
     data_set = growing_table = "inserted"
     table = Table(data_set, fields=1)
 
+    def __init__(self, field_bytes: int = FIELD_BYTES) -> None:
+        self.field_bytes = field_bytes
+
     def set_up(self, client: Client) -> None:
         client.create(self.table)
 
     def operation(self, client: Any, rng: Random, number: int) -> Operation:
-        return lambda: client.insert(self.table, [text(rng, FIELD_BYTES)])
+        return lambda: client.insert(self.table, [text(rng, self.field_bytes)])
 
 
 class BulkLoad(Insert):
@@ -41,7 +44,7 @@ class BulkLoad(Insert):
         keys = count(time.monotonic_ns())  # Higher than the keys of earlier turns.
 
         def load() -> None:
-            fields = _fields(rng, BATCH_ROWS, FIELD_BYTES)
+            fields = _fields(rng, BATCH_ROWS, self.field_bytes)
             client.load(self.table.name, [(next(keys), field) for field in fields])
 
         return load
