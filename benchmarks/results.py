@@ -14,7 +14,7 @@ PUBLISHED = ROOT / "benchmarks" / "results.json"
 
 LOOPBACK, DELAYED = "loopback", "1 ms"
 OWN_DISKS = "own disks"
-"""In place of a network: loopback, with one rate-limited disk for each node."""
+"""In place of a network: loopback, with a disk and a memory limit for each node."""
 MIN_SAMPLES_FOR_P99 = 100
 
 RAFTSQL = "raftsql"

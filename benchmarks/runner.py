@@ -79,7 +79,7 @@ class Runner:
         self.seconds = seconds
         self.run = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         self.results = Results.load(output)
-        self.results.runs[self.run] = conditions
+        self.results.runs[self.run] = self.conditions = conditions
         self._networks = networks
         self._output = output
         self._turns = turns

@@ -1,7 +1,8 @@
 """Measures how long faults and routine operations pause an application.
 
 `events` lists what happens to a cluster (a `site`), `operators` does it to each system, and
-`application` records what the clients see meanwhile. `hosts` gives each node one of the `disks`.
+`application` records what the clients see meanwhile. `hosts` gives each node one of the `disks`,
+and limits its `memory`.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from benchmarks.runner import Runner, recording_failure
 
 
 def measure(runner: Runner, events: Sequence[Event], shrink: int) -> None:
-    """Put raftsql through the events, with one rate-limited disk for each node."""
+    """Put raftsql through the events, with a cloud disk and a memory limit for each node."""
     runner.stop_clusters()
     hosts.isolate()
+    runner.conditions[hosts.CONDITION] = hosts.describe()
     cluster = hosts.Hosts(Path(tempfile.mkdtemp(dir=runner.directory)))
     try:
         cluster.start()

@@ -19,7 +19,7 @@ from benchmarks.availability import disks
 from benchmarks.availability.application import CHANGE_ROWS, Application
 from benchmarks.availability.migrations import MIGRATIONS
 from benchmarks.availability.operators import LONG_SECONDS
-from benchmarks.availability.site import DATABASE_MB, Site
+from benchmarks.availability.site import Site
 from benchmarks.results import RAFTSQL, RQLITE, Cell
 from benchmarks.systems import raftsql
 from benchmarks.systems.base import output_of, wait_for
@@ -27,6 +27,8 @@ from raftsql.server.verification import VERIFY_POLL_SECONDS
 
 SYNCS = "fsync,fdatasync"
 WRITES = f"{SYNCS},pwrite64"
+INDEX_KEY_BYTES = 920
+"""The length of the keys with which an index would be as large as the table."""
 
 
 @dataclass(frozen=True)
@@ -37,8 +39,8 @@ class Event:
     """Causes the event inside `Site.watch`, and leaves a healthy cluster."""
     systems: Sequence[str] = plan.FAILOVER
     """The systems that are compared in this event, on one shared disk."""
-    megabytes: int = DATABASE_MB
-    """The size to which the database grows before the event."""
+    megabytes: int | None = None
+    """The size to which the database grows before the event, if not its full size."""
     exception: str = ""
     """Why the promise of two seconds doesn't cover this event."""
 
@@ -50,8 +52,6 @@ class Event:
         site.cell = cell
         with site.preparing():
             site.load(self.megabytes)
-            if site.has_own_disks:
-                site.cluster.cache_databases()
         self.run(site)
 
 
@@ -140,9 +140,9 @@ def _update(site: Site, megabytes: int) -> str:
     return f"{CHANGE_ROWS} WHERE id < {site.records_in(megabytes)}"
 
 
-def _index(megabytes: int) -> str:
+def _index(site: Site, megabytes: int) -> str:
     """The key is only a part of the value, which would need an overflow page for each row."""
-    key = f"substr(field0, 1, {megabytes * 7 // 8})"
+    key = f"substr(field0, 1, {megabytes * INDEX_KEY_BYTES // site.megabytes})"
     return f"CREATE INDEX long_write ON {plan.BIG_TABLE.name} ({key})"
 
 
@@ -163,7 +163,7 @@ def _migrate_on_deep_queue(site: Site) -> None:
     def migrate(site: Site) -> None:
         with closing(site.operator.connect()) as client:
             client.execute(f"PRAGMA transaction_timeout = {LONG_SECONDS * 1000:.0f}")
-            for statement in "BEGIN", _update(site, 800), _index(400), "COMMIT":
+            for statement in "BEGIN", _update(site, 800), _index(site, 400), "COMMIT":
                 client.execute(statement)
 
     with ExitStack() as healing:
@@ -177,7 +177,7 @@ def _migrate_on_deep_queue(site: Site) -> None:
 def _signal_after_long_write(site: Site, number: signal.Signals) -> None:
     leader = site.nodes()[0]
     with site.watch() as application:
-        site.operator.execute(_index(800))
+        site.operator.execute(_index(site, 800))
         site.statement_returned()
         site.cluster.processes[leader].send_signal(number)
         site.cluster.processes[leader].wait(LONG_SECONDS)
@@ -261,7 +261,7 @@ EVENTS = [
     _OwnDisksEvent("update", "After an `UPDATE` of 0.5 GB",
                    lambda site: _after(site, _update(site, 500))),
     _OwnDisksEvent("index", "After `CREATE INDEX` of 0.5 GB",
-                   lambda site: _after(site, _index(500))),
+                   lambda site: _after(site, _index(site, 500))),
     Event("backup", "A backup", _routine(_back_up)),
     _OwnDisksEvent("restore", "A restore", _restore),
     _OwnDisksEvent("migration", "A migration of 0.8 GB, on disks with deep queues",

@@ -1,6 +1,7 @@
-"""Gives each raftsql node a host of its own: a rate-limited disk, and a network link that can fail.
+"""Gives each node a host of its own: a cloud disk, limited memory, and a link that can fail.
 
-Each node runs with its own group ID, by which nftables recognizes its packets. This needs root.
+Each raftsql node runs with its own group ID, by which nftables recognizes its packets. All of this
+needs root.
 """
 
 from __future__ import annotations
@@ -8,14 +9,24 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
+from abc import abstractmethod
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import ClassVar
 
-from benchmarks.availability.disks import Disk, libc
-from benchmarks.systems import raftsql
-from benchmarks.systems.base import output_of
+from benchmarks import plan
+from benchmarks.availability.disks import BYTES_PER_SECOND, IOPS, LATENCY_SECONDS, Disk, libc
+from benchmarks.availability.memory import MemoryLimit
+from benchmarks.availability.operators import LONG_SECONDS
+from benchmarks.systems import base, raftsql
+from benchmarks.systems.base import output_of, wait_for
 
+MEMORY_BYTES = plan.COLD_MB * 10**6 // 4
+CONDITION = "Hosts"
+"""The name under which a run's conditions contain the result of `describe`."""
+SETTLED_WAL_BYTES = 8 << 20
 FIRST_GROUP = 60_000
 _CLONE_NEWNS = 0x20000
 _CLONE_NEWNET = 0x40000000
@@ -33,28 +44,53 @@ def isolate() -> None:
     output_of("ip", "link", "set", "lo", "up")
 
 
-class Hosts(raftsql.Cluster):
-    """A cluster whose nodes have their own disks. Call `isolate` first."""
+def describe() -> str:
+    return (
+        f"{plan.COLD_MB / 1000} GB of data, {MEMORY_BYTES // 10**6} MB of memory and a disk of "
+        f"{BYTES_PER_SECOND // 10**6} MB/s, {IOPS:,} IOPS and {LATENCY_SECONDS * 1000:g} ms"
+    )
 
-    has_write_caches = False
 
-    def __init__(self, directory: Path, speed: float = 1.0) -> None:
-        """`speed` is a factor for the rates of the disks."""
-        self._config = directory / "raftsql.toml"
-        self._config.touch()
-        super().__init__(directory, flags=(f"--config={self._config}",))
+class OwnHosts(base.Cluster):
+    """Gives the nodes of another cluster class their own disks and memory. Call `isolate` first."""
+
+    has_write_caches: ClassVar = False
+    has_memory_limits: ClassVar = True
+    disk_speed: ClassVar = 1.0
+    """A factor for the rates of the disks."""
+
+    def __init__(self, directory: Path, flags: tuple[str, ...]) -> None:
+        super().__init__(directory, flags=flags)
         self.disks: dict[int, Disk] = {}
-        self._speed = speed
+        self._memory: dict[int, MemoryLimit] = {}
+
+    @abstractmethod
+    def settle(self) -> None:
+        """Wait until all nodes have applied and checkpointed the earlier writes."""
+
+    def start(self) -> None:
+        for node in range(len(self.ports)):
+            self._add_host(node)
+        super().start()
 
     def start_node(self, node: int, command: list[str] | None = None) -> None:
         if node not in self.disks:
-            self.disks[node] = Disk(self.data(node), has_write_cache=self.has_write_caches)
-            self.disks[node].limit(self._speed)
-        as_group = ["setpriv", f"--regid={FIRST_GROUP + node}", "--clear-groups"]
-        super().start_node(node, [*as_group, *(command or self.command(node))])
+            self._add_host(node)
+        command = command or self.command(node)
+        if self.has_memory_limits:
+            command = self._memory[node].wrap(command)
+        super().start_node(node, command)
+
+    def _add_host(self, node: int) -> None:
+        self.disks[node] = Disk(self.data(node), has_write_cache=self.has_write_caches)
+        self.disks[node].limit(self.disk_speed)
+        if self.has_memory_limits:
+            self._memory[node] = MemoryLimit(MEMORY_BYTES)
 
     def stop(self) -> None:
         with ExitStack() as stack:
+            for memory in self._memory.values():
+                stack.callback(memory.close)
             for disk in self.disks.values():
                 disk.limit(0)
                 stack.callback(disk.close)
@@ -70,12 +106,34 @@ class Hosts(raftsql.Cluster):
         finally:
             for disk in self.disks.values():
                 disk.trim()
-                disk.limit(self._speed)
+                disk.limit(self.disk_speed)
 
-    def cache_databases(self) -> None:
-        """Read each database into the page cache, from which some hosts evict idle pages."""
-        for disk in self.disks.values():
-            output_of("dd", f"if={disk.path}/database.db", "of=/dev/null", "bs=1M")
+
+class Hosts(OwnHosts, raftsql.Cluster):
+    """A raftsql cluster on its own hosts."""
+
+    def __init__(self, directory: Path) -> None:
+        self._config = directory / "raftsql.toml"
+        self._config.touch()
+        super().__init__(directory, flags=(f"--config={self._config}",))
+
+    def start_node(self, node: int, command: list[str] | None = None) -> None:
+        as_group = ["setpriv", f"--regid={FIRST_GROUP + node}", "--clear-groups"]
+        super().start_node(node, [*as_group, *(command or self.command(node))])
+
+    def _of_all_nodes(self, field: str) -> list[int]:
+        return [int(self.status(port)[field]) for port in self.ports]
+
+    def wait_for_replay(self) -> None:
+        """Wait until each node has applied what the leader has. Followers begin later."""
+        applied = partial(self._of_all_nodes, "applied_index")
+        target = max(wait_for(applied, "the status of all nodes"))
+        wait_for(lambda: min(applied()) >= target, "the replay", LONG_SECONDS, interval=0.2)
+
+    def settle(self) -> None:
+        self.wait_for_replay()
+        sizes = partial(self._of_all_nodes, "wal_bytes")
+        wait_for(lambda: max(sizes()) < SETTLED_WAL_BYTES, "checkpoints", LONG_SECONDS, 0.2)
 
     @contextmanager
     def configured(self, **settings: int) -> Iterator[None]:

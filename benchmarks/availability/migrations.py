@@ -51,7 +51,7 @@ class Migration:
 
         with closing(site.operator.connect()) as client, closing(use_database(client)) as database:
             state = _apply(database.schema_editor(), ProjectState(), [_EXISTING, *self.before])
-            site.wait_for_replay()
+            site.cluster.wait_for_replay()
             if self.has_baseline:
                 editor = database.schema_editor(collect_sql=True)
                 _apply(editor, state, [self.operation])
@@ -59,9 +59,9 @@ class Migration:
                 print(f"    SQLite takes {site.cell.baseline_seconds} s", flush=True)
             with site.counting_elections(), site.watch(random_rows=False):
                 state = _apply(database.schema_editor(), state, [self.operation])
-                site.wait_for_replay()
+                site.cluster.wait_for_replay()
             _apply(database.schema_editor(), state, self.after)
-            site.wait_for_replay()
+            site.cluster.wait_for_replay()
 
 
 def _apply(editor: Any, state: Any, operations: Sequence[Any]) -> Any:

@@ -14,8 +14,8 @@ from benchmarks.availability.operators import LONG_SECONDS, Operator
 from benchmarks.results import Cell
 from benchmarks.systems.base import wait_for
 
-DATABASE_MB = 1050
-SETTLED_WAL_BYTES = 8 << 20
+SHARED_DISK_MB = 1050
+"""The size of the database if the nodes share a disk and have no memory limit."""
 
 
 class Site:
@@ -28,6 +28,8 @@ class Site:
         self.operator, self.cluster = operator, operator.cluster
         self.turn_seconds, self.shrink = turn_seconds, shrink
         self.has_own_disks = isinstance(self.cluster, Hosts)
+        self.megabytes = plan.COLD_MB if self.has_own_disks else SHARED_DISK_MB
+        """The full size of the database."""
         self.records = 0
         """The number of rows in the large table."""
         self.writes_start = 0.0
@@ -40,8 +42,9 @@ class Site:
     def records_in(self, megabytes: int) -> int:
         return plan.big_records(megabytes, self.shrink)
 
-    def load(self, megabytes: int = DATABASE_MB) -> None:
-        """Grow the large table to a size, unless it has that size."""
+    def load(self, megabytes: int | None = None) -> None:
+        """Grow the large table to a size, by default the full one, unless it has that size."""
+        megabytes = self.megabytes if megabytes is None else megabytes
         first, self.records = self.records, max(self.records, self.records_in(megabytes))
         self.operator.load(range(first, self.records))
 
@@ -57,21 +60,10 @@ class Site:
         wait_for(self.cluster.find_leader, "all nodes to be ready", LONG_SECONDS, interval=0.2)
         return [self.cluster.ports.index(port) for port in self.cluster.endpoint().ports]
 
-    def _of_all_nodes(self, field: str) -> list[int]:
-        return [int(self.cluster.status(port)[field]) for port in self.cluster.ports]
-
-    def wait_for_replay(self) -> None:
-        """Wait until each raftsql node has applied what the leader has. Followers begin later."""
-        applied = partial(self._of_all_nodes, "applied_index")
-        target = max(wait_for(applied, "the status of all nodes"))
-        wait_for(lambda: min(applied()) >= target, "the replay", LONG_SECONDS, interval=0.2)
-
     def settle(self) -> None:
         """Wait until nodes with their own disks have replayed and checkpointed the large writes."""
         if self.has_own_disks:
-            self.wait_for_replay()
-            sizes = partial(self._of_all_nodes, "wal_bytes")
-            wait_for(lambda: max(sizes()) < SETTLED_WAL_BYTES, "checkpoints", LONG_SECONDS, 0.2)
+            self.cluster.settle()
 
     def wait(self, turns: float) -> None:
         time.sleep(turns * self.turn_seconds)

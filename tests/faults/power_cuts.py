@@ -53,10 +53,12 @@ class DataLost(Exception):
 
 class Cluster(hosts.Hosts):
     has_write_caches = True
+    has_memory_limits = False
+    disk_speed = DISK_SPEED
     has_syncs = True
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory, DISK_SPEED)
+        super().__init__(directory)
         logs = (directory / f"node{node}.log" for node in range(len(self.ports)))
         self.monitors = [incidents.Monitor(log) for log in logs]
 
