@@ -7,6 +7,7 @@
 - `network` delays packets.
 - `operations` times backup, restore and joining a node.
 - `failover` times a change of leader, against rqlite, etcd and Patroni.
+- `cold` compares raftsql with PostgreSQL on cloud disks, with more data than memory.
 - `difficult` measures what slow and dead clients cost the others.
 - `results` stores the measurements, which `report` and `charts` turn into documentation.
 """

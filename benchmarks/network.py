@@ -89,7 +89,7 @@ def available_networks() -> Iterator[list[str]]:
 @contextmanager
 def use(network: str) -> Iterator[None]:
     """Send all packets through a network for the duration of a block."""
-    if network == LOOPBACK:
+    if network != DELAYED:
         yield
         return
     route = f"127.0.0.0/8 dev {DEVICE} src 127.0.0.1 table 100"

@@ -10,7 +10,7 @@ import signal
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import psycopg
 
@@ -45,6 +45,8 @@ def _convert_placeholders(sql: str) -> str:
 
 class Cluster(base.Cluster):
     stop_signal = signal.SIGQUIT  # SIGKILL would leave shared memory behind.
+    launcher: ClassVar[tuple[str, ...]] = ()
+    """A command that runs the server's programs, which refuse to run as root."""
 
     def __init__(self, directory: Path, flags: tuple[str, ...] = ()) -> None:
         super().__init__(directory)
@@ -58,15 +60,15 @@ class Cluster(base.Cluster):
 
     def command(self, node: int) -> list[str]:
         return [
-            program("postgres"), "-D", str(self.data(node)), "-h", HOST, "-k", "",
+            *self.launcher, program("postgres"), "-D", str(self.data(node)), "-h", HOST, "-k", "",
             "-p", str(self.ports[node]), *(f"--{setting}" for setting in SETTINGS), *self._flags,
         ]  # fmt: skip
 
     def start(self) -> None:
         options = ["--auth=trust", "--username=bench", "--locale=C", "--encoding=UTF8", "--no-sync"]
-        base.output_of(program("initdb"), *options, self.data(0))
+        base.output_of(*self.launcher, program("initdb"), *options, self.data(0))
         for standby in range(1, len(self.ports)):
-            shutil.copytree(self.data(0), self.data(standby))
+            shutil.copytree(self.data(0), self.data(standby), dirs_exist_ok=True)
             (self.data(standby) / "standby.signal").touch()
             setting = f"primary_conninfo = '{conninfo(self.ports[0])}'\n"
             (self.data(standby) / "postgresql.auto.conf").write_text(setting)

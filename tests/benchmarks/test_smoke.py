@@ -10,24 +10,44 @@ from pathlib import Path
 import pytest
 
 from benchmarks import plan, report
+from benchmarks.availability import hosts, memory
 from benchmarks.difficult.events import EVENTS
-from benchmarks.results import CONCURRENT, LOGIN, LOGIN_CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
+from benchmarks.results import (
+    CONCURRENT,
+    LOGIN,
+    LOGIN_CONCURRENT,
+    LOOPBACK,
+    OWN_DISKS,
+    RAFTSQL,
+    ROOT,
+    Results,
+)
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
+needs_own_hosts = pytest.mark.skipif(
+    not (hosts.is_possible() and memory.is_possible()),
+    reason="needs root, FUSE, loop devices and a memory cgroup",
+)
 
 
-@pytest.mark.timeout(600)
-def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
-    output = tmp_path / "results.json"
-    command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--no-delay"]
-    command += ["--only", "insert-tasks", "tpc-c", "django", "orm", "patroni"]
-    command += [f"--directory={tmp_path}", f"--output={output}"]
+def run_smoke(directory: Path, *arguments: str) -> Results:
+    """Run the suite, and check that it succeeds and leaves only its results."""
+    output = directory / "results.json"
+    command = [sys.executable, "-m", "benchmarks", "--smoke", *arguments]
+    command += [f"--directory={directory}", f"--output={output}"]
     with subprocess.Popen(command, cwd=ROOT) as process:
         try:
             assert process.wait() == 0
         finally:
             process.terminate()  # After a timeout, SIGKILL would leave the nodes running.
-    results = Results.load(output)
+    assert list(directory.iterdir()) == [output]
+    return Results.load(output)
+
+
+@pytest.mark.timeout(600)
+def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
+    steps = "insert-tasks", "tpc-c", "django", "orm", "patroni"
+    results = run_smoke(tmp_path, "--no-peers", "--no-delay", "--only", *steps)
     assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN) is not None
@@ -38,18 +58,27 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
         assert results.median(scenario.name, LOOPBACK, scenario.systems[0]) is not None
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
-    assert list(tmp_path.iterdir()) == [output]
 
 
 @pytest.mark.timeout(600)
 def test_difficult_clients_are_measured(tmp_path: Path) -> None:
-    output = tmp_path / "results.json"
-    command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--only", "difficult"]
-    command += [f"--directory={tmp_path}", f"--output={output}"]
-    with subprocess.Popen(command, cwd=ROOT) as process:
-        try:
-            assert process.wait() == 0
-        finally:
-            process.terminate()
-    table = report.difficult(Results.load(output))
+    table = report.difficult(run_smoke(tmp_path, "--no-peers", "--only", "difficult"))
     assert all(event.title in table for event in EVENTS if not event.drops_packets)
+
+
+@needs_own_hosts
+@pytest.mark.timeout(600)
+def test_cold_workloads_are_measured(tmp_path: Path) -> None:
+    """The run includes PostgreSQL if it is installed."""
+    results = run_smoke(tmp_path, "--only", "cold")
+    for scenario in report.COLD_TITLES:
+        assert results.median(scenario, OWN_DISKS, RAFTSQL) is not None
+    assert hosts.describe() in report.cold(results)
+
+
+@needs_own_hosts
+@pytest.mark.timeout(600)
+def test_availability_is_measured_on_own_hosts(tmp_path: Path) -> None:
+    results = run_smoke(tmp_path, "--only", "availability", "--events", "kill", "index", "join")
+    assert len(results.cells) == 3
+    assert hosts.describe() in report.availability(results)
