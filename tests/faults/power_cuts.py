@@ -116,8 +116,8 @@ class Cluster(hosts.Hosts):
     def check_logs(self) -> None:
         """Raise DataLost if a node has found its database damaged."""
         logs = "".join(map(Path.read_text, self.directory.glob("*.log")))
-        if found := re.search(r".*(repair|corrupt).*", logs):
-            raise DataLost(f"a node has needed a repair: {found[0]}\n{self.log_tails()}")
+        if found := re.search(r".*(repair|corrupt|diverged).*", logs):
+            raise DataLost(f"a database is damaged: {found[0]}\n{self.log_tails()}")
 
     def log_tails(self) -> str:
         return "\n".join(log.read_text()[-2000:] for log in self.directory.glob("*.log"))
