@@ -12,11 +12,8 @@ import apsw
 import pytest
 
 from raftsql.engine.files.restore import copy_with_checksums
-from raftsql.replica import loop
-from raftsql.replica.files.memory_share import MemoryShare
 from raftsql.replica.write_queue import writer_executor
 from raftsql.server import memory_limit
-from raftsql.storage.datadir import DIRECTORY
 from tests.support import server
 from tests.support.running_replica import RunningReplica
 from tests.support.waiting import until
@@ -24,36 +21,10 @@ from tests.support.waiting import until
 MIB = 1 << 20
 
 
-@pytest.mark.parametrize(
-    ("sizes", "large"),
-    [
-        ([50], []),
-        ([51], [51]),
-        ([45, 1, 1, 1], []),
-        ([30, 40], [30, 40]),
-        ([500, 20, 10], [500, 20]),
-        ([40, None], []),
-    ],
-)
-def test_inline_databases_fit_into_half_of_the_memory(
-    tmp_path: Path, sizes: list[int | None], large: list[int]
-) -> None:
-    others = [tmp_path / DIRECTORY / f"{number:016x}" for number in range(1, len(sizes))]
-    paths = [directory / "database.db" for directory in (tmp_path, *others)]
-    for path, size in zip(paths, sizes, strict=True):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if size is not None:
-            path.write_bytes(bytes(size))
-    share = MemoryShare(100, len(paths), tmp_path)
-    found = [path for path in paths if share.is_exceeded(path, free_page_bytes=0)]
-    assert [path.stat().st_size for path in found] == large
-
-
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningReplica]:
     """Return the replica of a server with 2 MiB of memory, on which no job counts as slow."""
     monkeypatch.setattr(memory_limit, "read_limit", lambda: 2 * MIB)
-    monkeypatch.setattr(loop, "MAINTENANCE_SECONDS", 0.01)
     monkeypatch.setattr(writer_executor, "COOL_DOWN_SECONDS", 0)
     async with server.running(tmp_path) as host:
         await server.wait_until_leader(host)
@@ -74,9 +45,9 @@ async def uses_event_loop(node: RunningReplica) -> bool:
 
 async def until_size_is_checked(node: RunningReplica) -> None:
     await node.replica_loop.log_compaction.compact()
-    maintenance = node.replica_loop.maintenance
-    before = maintenance.successes
-    await until(lambda: maintenance.successes > before)
+    sweep = node.replica_loop.sweep
+    before = sweep.successes
+    await until(lambda: sweep.successes > before)
 
 
 async def test_notices_database_that_grows_and_shrinks(node: RunningReplica) -> None:
