@@ -10,7 +10,6 @@ come too late. Its errors are dropped, because the log replay reports any real p
 
 from __future__ import annotations
 
-import threading
 from collections import defaultdict
 from contextlib import suppress
 from typing import Final
@@ -46,7 +45,7 @@ class RowPrefetcher:
         self._index = 0
         """The last entry that was passed to the threads."""
         self._threads: JobThread | None = None
-        self._may_read = threading.Event()
+        self._may_read = False
 
     def check(self, read_bytes: int) -> None:
         """Turn prefetching on or off. `read_bytes` is the process's total of disk reads."""
@@ -55,19 +54,14 @@ class RowPrefetcher:
             self._on_until = node.now + STAYS_ON_MS
         self._read_bytes = read_bytes
         self.is_on = node.now < self._on_until and node.leader != node.id
-        if not self.is_on:
-            self._may_read.set()  # The remaining jobs end without reading.
 
     def advance(self, *, may_read: bool) -> None:
         """Pass new entries to the threads. Without `may_read`, they open no further read view."""
-        if may_read:
-            self._may_read.set()
-        else:
-            self._may_read.clear()
+        self._may_read = may_read
         log = self._node.log
         first = max(self._index, log.applied) + 1
         last = min(log.last.index, log.applied + WINDOW_ENTRIES)
-        if first > last:
+        if first > last or not may_read:
             return
         for entry in log.slice(first, last, max_bytes=MAX_ENTRY_BYTES, max_entries=WINDOW_ENTRIES):
             self._index = entry.index
@@ -88,14 +82,11 @@ class RowPrefetcher:
                 )
 
     def _read(self, index: int, table: str, rowids: list[int]) -> None:
-        self._may_read.wait()
-        if self.is_on and index > self._node.log.applied:
+        if self.is_on and self._may_read and index > self._node.log.applied:
             self._database.readers.prefetch(table, rowids)
 
     def stop(self) -> None:
         self.is_on = False
-        self._on_until = 0
-        self._may_read.set()
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 

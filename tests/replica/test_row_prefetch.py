@@ -73,14 +73,9 @@ def test_reads_each_row_once_although_lookups_fail(follower: Follower) -> None:
     assert follower.finish() == []
 
 
-def test_opens_no_read_view_while_the_wal_restarts(follower: Follower) -> None:
-    for rowid in range(20):
-        follower.receive(f"x = {rowid}", may_read=False)
-    assert follower.finish() == []
-
-
-def test_continues_after_the_wal_has_restarted(follower: Follower) -> None:
+def test_waits_while_the_wal_restarts(follower: Follower) -> None:
     follower.receive("x = 1", may_read=False)
+    assert follower.prefetcher._threads is None
     follower.prefetcher.advance(may_read=True)
     assert follower.lookups(1) == [[1]]
 
