@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryFile
 from unittest.mock import Mock
 
 import pytest
@@ -128,7 +129,15 @@ def test_backslash_is_an_escape_except_on_windows(
     assert platform.split_words(r'C:\new#1 "a b"') == [path, "a b"]
 
 
-def test_notices_a_page_that_is_not_cached(descriptor: int) -> None:
+@pytest.fixture
+def on_disk() -> Iterator[int]:
+    """Return a file's descriptor. The usual temporary directory may be in memory."""
+    with TemporaryFile(dir="/var/tmp") as file:
+        yield file.fileno()
+
+
+def test_notices_a_page_that_is_not_cached(on_disk: int) -> None:
+    descriptor = on_disk
     os.pwrite(descriptor, b"x" * 8192, 0)
     os.fsync(descriptor)
     assert platform.is_cached(descriptor, 0, 8192)

@@ -157,7 +157,7 @@ class Replica:
         while self.to_apply:
             entries = self.to_apply.pop(0)
             self.machine.apply(entries)
-            node.applied(entries[-1].index)
+            node.applied(entries[-1].index, node.now)
         node.limit_memory()
 
     def install(self, node: Node) -> None:

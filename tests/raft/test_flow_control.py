@@ -8,9 +8,9 @@ from raftsql.raft.flow_control import (
     BATCH_MS,
     MAX_DELAY_MS,
     MAX_SLOWDOWN,
-    MEMORY_MS,
     TARGET_BACKLOG_MS,
     UNLIMITED,
+    WINDOW_MS,
     ApplyMeter,
     Pace,
     Throttle,
@@ -78,7 +78,7 @@ def test_follower_that_keeps_up_asks_for_nothing() -> None:
 
 
 def test_follower_stops_asking_after_it_has_caught_up(overloaded: Follower) -> None:
-    for _ in range(3 * MEMORY_MS // 20):
+    for _ in range(3 * WINDOW_MS // 20):
         overloaded.apply(2, ms=20)
     assert overloaded.pace_us(2) == 0
 
@@ -100,7 +100,7 @@ def test_series_of_long_writes_is_measured() -> None:
 
 def test_follower_stops_asking_while_it_makes_no_progress(overloaded: Follower) -> None:
     overloaded.meter.begin(overloaded.now, 5, left_out=100)
-    overloaded.now += 2 * MEMORY_MS
+    overloaded.now += 2 * WINDOW_MS
     assert overloaded.pace_us(10_000) == 0
 
 
@@ -131,7 +131,7 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
         if not throttle.admits(now, pace, index):
             assert throttle.retry_at is not None
             now = throttle.retry_at
-            throttle.end_delay(now)
+            throttle.record_delay(now)
             assert throttle.admits(now, pace, index)
     assert now == 5_000 + 100 * 10 - BATCH_MS
     assert throttle.delayed_ms == {2: now - 5_000}

@@ -85,7 +85,7 @@ def work(raft: Node) -> bool:
     if ready.save:
         raft.saved(ready.save.number)
     if ready.committed:
-        raft.applied(ready.committed[-1].index)
+        raft.applied(ready.committed[-1].index, raft.now)
     return bool(ready.save or ready.committed)
 
 
@@ -115,7 +115,7 @@ def test_rejects_unrequested_save_or_apply() -> None:
     with pytest.raises(AssertionError, match="never issued"):
         raft.saved(1)
     with pytest.raises(AssertionError, match="not returned"):
-        raft.applied(1)
+        raft.applied(1, raft.now)
 
 
 def test_rejects_unrequested_install() -> None:
@@ -171,7 +171,7 @@ def test_heartbeat_response_reports_apply_backlog() -> None:
     assert ready.save
     raft.saved(ready.save.number)
     raft.ready()
-    raft.applied(4)
+    raft.applied(4, raft.now)
     assert messages(receive(raft, Heartbeat(1, 4, read_sequence=10))) == [
         HeartbeatResponse(1, 10, applied=4)
     ]

@@ -14,7 +14,7 @@ CONFIG = Config(node=1, cluster=1, max_inflight_messages=3, max_inflight_bytes=1
 
 
 class ProgressMachine(RuleBasedStateMachine):
-    """Compares `Progress` with a model of the peer, the network and the limit on appends in flight."""
+    """Compares `Progress` with a model of the peer, the network and the appends in flight."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -478,7 +478,7 @@ class Process:
                     waiter.acked(result)
                 else:
                     waiter.failed()
-        node.applied(entries[-1].index)
+        node.applied(entries[-1].index, node.now)
         node.limit_memory()
         if self.rng.random() < self.settings.checkpoint:
             self._checkpoint(node)

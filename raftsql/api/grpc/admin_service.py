@@ -147,7 +147,8 @@ class AdminService(LeaderService):
         Raises RequestError if this node is not the leader.
         """
         file_transfer = self.attached(self._file_transfer)
-        self._verified = self.verified  # A summary that is out of date must not reappear.
+        if self.verified is None:  # A summary that is out of date must not reappear.
+            self._verified = None
         self._verifying += 1
         try:
             report = await backup_service.verify(
