@@ -135,8 +135,11 @@ def _redirecting(original: Any) -> Any:
 
 def _touch(path: str) -> None:
     if path in _placeholders:  # An old database at the path must stay unchanged.
-        with suppress(OSError):
+        try:
             os.utime(path)
+        except OSError as error:
+            if error.errno is None:  # A signal handler has raised it, perhaps as TimeoutError.
+                raise
 
 
 def _was_deleted(path: str) -> bool:

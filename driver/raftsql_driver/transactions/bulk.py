@@ -13,7 +13,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from raftsql_common.frames import MAX_TRANSACTION_BYTES, Begin, Done, Run
 from raftsql_common.spool import Spool
-from raftsql_driver.errors import DataError, Error, OperationalError, TransactionLost
+from raftsql_driver.errors import (
+    DataError,
+    Error,
+    OperationalError,
+    TransactionLost,
+    raise_if_time_limit,
+)
 from raftsql_driver.failover.retries import ClusterState, StatementResult, write
 from raftsql_driver.sql.conversion import Chunk
 from raftsql_driver.steps import Pause, Steps
@@ -46,6 +52,7 @@ class SpooledChunks:
             try:
                 self._spool.append(chunk.body)
             except OSError as error:
+                raise_if_time_limit(error)
                 raise OperationalError(
                     f"cannot store the rows of executemany() in a temporary file: {error}; free"
                     " some disk space, or set TMPDIR to another directory"
