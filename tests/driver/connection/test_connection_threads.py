@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -153,30 +152,6 @@ def test_interrupt_cancels_request_and_keeps_connection_usable(server: FakeServe
     server.faults.slow_s = 0.0
     assert connection.execute("SELECT 2").fetchone() == (2,)
     assert server.seen["Cancel"] == 1
-    connection.close()
-
-
-def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
-    """A connection stays usable after a KeyboardInterrupt at a random point in a transaction."""
-    connection = connect(server.url, autocommit=True, timeout=10)
-    connection.execute("CREATE TABLE t(a)")
-    signal.signal(signal.SIGALRM, _interrupt)
-    rng, interrupted = random.Random(5), 0
-    while interrupted < 60:
-        try:
-            try:
-                signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.00001, 0.004))
-                with connection.transaction():
-                    connection.execute("INSERT INTO t VALUES(1)")
-                    connection.execute("SELECT count(*) FROM t")
-                connection.execute("INSERT INTO t VALUES(2)")
-            finally:
-                signal.setitimer(signal.ITIMER_REAL, 0)
-        except KeyboardInterrupt:
-            interrupted += 1
-        connection.rollback()
-        assert connection.execute("SELECT 1").fetchone() == (1,)
-    assert server.database.writer is None
     connection.close()
 
 

@@ -1,0 +1,12 @@
+"""A table for the tests of signals, cancellations and finalizers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.driver.fake import FakeServer
+
+
+@pytest.fixture(autouse=True)
+def table(server: FakeServer) -> None:
+    server.query("CREATE TABLE t(a)")
