@@ -16,7 +16,7 @@ from tests.driver.fake import FakeServer
 from tests.driver.interrupts.rows import take_rows
 from tests.support.interrupts import IGNORE_LEFTOVERS, Failure, Interrupt, Point, sweep
 
-from django.db import OperationalError, connections, transaction  # isort: skip
+from django.db import OperationalError, ProgrammingError, connections, transaction  # isort: skip
 
 pytestmark = [pytest.mark.slow, IGNORE_LEFTOVERS]
 
@@ -81,4 +81,13 @@ def test_outer_block_is_lost_if_rollback_to_savepoint_is_interrupted(
         view()
     with transaction.atomic():
         insert("next")
+    assert take_rows(server) == ["next"]
+
+
+def test_connection_that_was_closed_in_block_is_replaced(server: FakeServer) -> None:
+    database = connections["default"]
+    with pytest.raises(ProgrammingError), transaction.atomic():
+        database.connection.close()
+    database.close_if_unusable_or_obsolete()
+    insert("next")
     assert take_rows(server) == ["next"]
