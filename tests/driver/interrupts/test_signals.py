@@ -161,6 +161,28 @@ def test_interrupted_commit_is_not_sent_again(server: FakeServer) -> None:
             assert take_rows(server) in ([], ["a"]), point
 
 
+@pytest.mark.parametrize("query", ["SELECT 1", "SELECT random()"], ids=["same", "different"])
+def test_part_of_replay_is_never_committed(server: FakeServer, query: str) -> None:
+    def resume() -> None:
+        with suppress(errors.TransactionLost):
+            connection.execute("SELECT 2")
+
+    with closing(connect(server.url)) as connection:
+        for point in sweep():
+            expected = []
+            with suppress(errors.TransactionLost), connection.transaction("IMMEDIATE"):
+                connection.execute(query).fetchall()
+                connection.execute(INSERT, ["a"])
+                (stream,) = connection._cluster.streams.values()
+                stream.close()
+                connection._cluster.connect()
+                point.run(resume)
+                connection.commit()
+                expected = ["a"]
+            assert take_rows(server) == expected, point
+            assert point.place or bool(expected) == (query == "SELECT 1")
+
+
 @pytest.mark.parametrize("method", [Connection.rollback, Connection.close])
 def test_repeated_call_releases_write_lock(server: FakeServer, method: Any) -> None:
     for point in sweep():
@@ -251,9 +273,10 @@ def test_another_thread_can_use_connection(server: FakeServer) -> None:
 
 
 def test_another_thread_connects_after_last_connection_closes(server: FakeServer) -> None:
-    for point in sweep():
-        point.run(connect(server.url).close)
-        assert finishes_in_thread(lambda: connect(server.url).close()), point
+    for number, point in enumerate(sweep()):
+        url = f"{server.url}?application_name={number}"  # It shares no streams with earlier ones.
+        point.run(connect(url).close)
+        assert finishes_in_thread(lambda url=url: connect(url).close()), point
 
 
 def test_time_limit_is_no_network_error_in_handshake(server: FakeServer) -> None:
