@@ -12,9 +12,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from raftsql.engine.queries.prefetch_reader import ROWS_PER_LOOKUP
+from raftsql.engine.statements.changed_rows import MAX_LOGGED_ROWIDS
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, WRITE, header_of
 from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import Entry
@@ -65,21 +67,23 @@ class RowPrefetcher:
             return
         for entry in log.slice(first, last, max_bytes=MAX_ENTRY_BYTES, max_entries=WINDOW_ENTRIES):
             self._index = entry.index
-            if _is_write(entry) and len(entry.payload) <= MAX_ENTRY_BYTES:
+            if entry.kind == COMMAND and len(entry.payload) <= MAX_ENTRY_BYTES:
                 with suppress(OSError):
                     self._threads = self._threads or JobThread("prefetch", PREFETCH_THREADS)
                     self._threads.submit(self._split, self._threads, entry)
 
     def _split(self, threads: JobThread, entry: Entry) -> None:
-        rowids: dict[str, list[int]] = defaultdict(list)
-        for request in decode_write(memoryview(entry.payload)[HEADER_BYTES:]).requests:
-            for table, more in request.rowids.items():
-                rowids[table] += more
-        for table, keys in rowids.items():
-            for start in range(0, len(keys), ROWS_PER_LOOKUP):
-                threads.submit(
-                    self._read, entry.index, table, keys[start : start + ROWS_PER_LOOKUP]
-                )
+        if entry.index <= self._node.log.applied or header_of(entry.payload).kind != WRITE:
+            return
+        requests = decode_write(memoryview(entry.payload)[HEADER_BYTES:]).requests
+        rows = ((table, n) for each in requests for table, ns in each.rowids.items() for n in ns)
+        by_table: dict[str, list[int]] = defaultdict(list)
+        for table, rowid in islice(rows, MAX_LOGGED_ROWIDS):  # This limits the queue's memory.
+            by_table[table].append(rowid)
+        for table, rowids in by_table.items():
+            for start in range(0, len(rowids), ROWS_PER_LOOKUP):
+                part = rowids[start : start + ROWS_PER_LOOKUP]
+                threads.submit(self._read, entry.index, table, part)
 
     def _read(self, index: int, table: str, rowids: list[int]) -> None:
         if self.is_on and self._may_read and index > self._node.log.applied:
@@ -89,7 +93,3 @@ class RowPrefetcher:
         self.is_on = False
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
-
-
-def _is_write(entry: Entry) -> bool:
-    return entry.kind == COMMAND and header_of(entry.payload).kind == WRITE

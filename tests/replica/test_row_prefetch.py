@@ -11,6 +11,7 @@ import pytest
 
 from raftsql.engine.queries.reader import ReadBusy
 from raftsql.raft.messages import Append, Entry, EntryKind
+from raftsql.replica import row_prefetch
 from raftsql.replica.replica import FOLLOWER_APPLY_MS
 from raftsql.replica.row_prefetch import COLD_BYTES, STAYS_ON_MS, RowPrefetcher
 from tests.replica.conftest import HarnessFactory
@@ -71,6 +72,14 @@ def test_reads_each_row_once_although_lookups_fail(follower: Follower) -> None:
     follower.receive("x = 20")
     assert follower.lookups(1) == [[20]]
     assert follower.finish() == []
+
+
+def test_reads_only_the_first_rows_of_a_transaction(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(row_prefetch, "MAX_LOGGED_ROWIDS", 3)
+    follower.receive("x BETWEEN 1 AND 10")
+    assert follower.lookups(1) == [[1, 2, 3]]
 
 
 def test_waits_while_the_wal_restarts(follower: Follower) -> None:
