@@ -4,7 +4,7 @@
 - If the file `DATA_DIR.fails` exists, entries that contain `MARK` fail with SQLITE_INTERNAL.
 - If the file `DATA_DIR.crashes` exists, `sin` kills the node.
 - While the file `DATA_DIR.paused` exists, `sin` blocks, and so does receiving a file.
-- While the file `DATA_DIR.slow` exists, applying takes `SLOW_SECONDS` more for each entry.
+- While the file `DATA_DIR.slow` exists, the replay of each write takes `SLOW_SECONDS` more.
 - While the file `DATA_DIR.cold` exists, the node seems to read from its disk. It appends the rowids
   that it prefetches to `DATA_DIR.prefetched`.
 """
@@ -21,8 +21,10 @@ from typing import Any
 
 import apsw
 
+from raftsql import engine
 from raftsql.cli.main import main
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.writes.replay import replay as original_replay
 from raftsql.raft.messages import Entry
 from raftsql.replica.files.file_store import PartialFile
 from raftsql.replica.reads.readers import Readers
@@ -69,9 +71,12 @@ def inject(directory: Path) -> None:
             error.result = error.extendedresult = apsw.SQLITE_INTERNAL
             with self.guard:
                 raise error
-        if directory.with_suffix(".slow").exists():
-            time.sleep(SLOW_SECONDS * len(entries))
         return original_apply(self, entries, **options)
+
+    def replay(*arguments: Any, **options: Any) -> bytes:
+        if directory.with_suffix(".slow").exists():
+            time.sleep(SLOW_SECONDS)
+        return original_replay(*arguments, **options)
 
     def read_bytes() -> int:
         return time.monotonic_ns() if directory.with_suffix(".cold").exists() else 0
@@ -81,6 +86,7 @@ def inject(directory: Path) -> None:
         with directory.with_suffix(".prefetched").open("a") as file:
             print(table, *rowids, file=file)
 
+    engine.apply.replay = replay  # type: ignore[attr-defined]
     platform.read_bytes = read_bytes
     Readers.prefetch = prefetch  # type: ignore[method-assign]
     PartialFile.write = write  # type: ignore[method-assign]

@@ -28,9 +28,9 @@ class Follower:
         self.now = 0
 
     def apply(self, entries: int, *, ms: int, waiting: int = 0) -> None:
-        self.meter.begin(self.now, entries, left_out=waiting)
+        self.meter.begin(self.now, leaves_entries=waiting > 0)
         self.now += ms
-        self.meter.finish(self.now, waiting)
+        self.meter.finish(self.now, entries, unapplied=waiting, continues=False)
 
     def pace_us(self, unapplied: int) -> int:
         return self.meter.pace_us(self.now, unapplied)
@@ -52,15 +52,12 @@ def test_pace_is_the_followers_speed_at_the_target_backlog(overloaded: Follower)
     assert overloaded.pace_us(10**9) == MAX_SLOWDOWN * 10_000
 
 
-def test_batches_shrink_to_their_time(overloaded: Follower) -> None:
-    assert overloaded.meter.max_entries == BATCH_MS // 10
-
-
-def test_batches_grow_while_entries_are_cheap() -> None:
-    follower = Follower()
-    for _ in range(5):
-        follower.apply(follower.meter.max_entries, ms=1, waiting=10**6)
-    assert follower.meter.max_entries > 4_096
+def test_times_each_part_of_a_split_batch() -> None:
+    meter = ApplyMeter()
+    meter.begin(0, leaves_entries=False)
+    for now in 900, 950, 1_000:
+        meter.finish(now, 5, unapplied=100, continues=True)
+    assert meter.pace_us(1_000, TARGET_BACKLOG_MS // 10) == 10_000
 
 
 def test_batches_that_are_cut_short_for_another_reason_are_measured() -> None:
@@ -75,6 +72,14 @@ def test_follower_that_keeps_up_asks_for_nothing() -> None:
     for _ in range(10):
         follower.apply(200, ms=90)
     assert follower.pace_us(200) == 0
+
+
+def test_fixed_cost_of_a_batch_is_no_overload() -> None:
+    meter = ApplyMeter()
+    for now in range(0, 1_000, 100):
+        meter.begin(now, leaves_entries=False)
+        meter.finish(now + 100, 10, unapplied=50, continues=False)
+    assert meter.pace_us(1_000, 50) == 0
 
 
 def test_follower_stops_asking_after_it_has_caught_up(overloaded: Follower) -> None:
@@ -99,7 +104,7 @@ def test_series_of_long_writes_is_measured() -> None:
 
 
 def test_follower_stops_asking_while_it_makes_no_progress(overloaded: Follower) -> None:
-    overloaded.meter.begin(overloaded.now, 5, left_out=100)
+    overloaded.meter.begin(overloaded.now, leaves_entries=True)
     overloaded.now += 2 * WINDOW_MS
     assert overloaded.pace_us(10_000) == 0
 
@@ -121,6 +126,11 @@ def test_follows_most_advanced_follower_if_none_can_serve() -> None:
 @pytest.mark.parametrize(("reporting", "voters"), [(0, 1), (1, 2), (1, 3), (2, 5)])
 def test_no_limit_if_other_voters_cannot_elect_a_leader(reporting: int, voters: int) -> None:
     assert choose_pace({node: peer(900) for node in range(reporting)}, voters) == UNLIMITED
+
+
+def test_voter_with_hung_disk_cannot_elect_a_leader() -> None:
+    peers = {2: peer(900), 3: peer(0, impairment=Impairment.HUNG_DISK)}
+    assert choose_pace(peers, voters=3) == UNLIMITED
 
 
 def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None:

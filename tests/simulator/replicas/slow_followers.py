@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING
 
+from raftsql.raft.flow_control import BATCH_MS
 from raftsql.raft.messages import Entry
 from tests.simulator.network import SlowLink
 from tests.simulator.replicas.clients import Client, Script
@@ -45,6 +46,8 @@ class SlowFollowers:
         self._sim = sim
         rng = self._rng = Random(f"slow followers {seed}")
         self.entry_us = rng.choice(ENTRY_US)
+        self._fixed_us = rng.choice([0, 30 * MS]) if sim.config(1).max_apply_entries > 100 else 0
+        """The time that a slow node needs for a batch, in addition to that for its entries."""
         self.is_running = False
         self._written_at = 0
         self._writers: list[_Writer] = []
@@ -54,10 +57,14 @@ class SlowFollowers:
             for node in sim.processes
         }
 
-    def replay_us(self, process: Process, entries: Sequence[Entry]) -> int:
-        """Return the time that a node needs for the entries that it has not executed itself."""
-        count = sum(not (process.leads and entry.term == process.term) for entry in entries)
-        return round(count * self._mean_us[process.id] * self._rng.uniform(0.7, 1.3))
+    def next_batch(self, process: Process, entries: Sequence[Entry]) -> tuple[int, int]:
+        """Return how many of `entries` a node applies before its time is up, and their duration."""
+        replay_us = count = 0
+        while count < len(entries) and (process.leads or replay_us <= BATCH_MS * MS):
+            if not (process.leads and entries[count].term == process.term):
+                replay_us += round(self._mean_us[process.id] * self._rng.uniform(0.7, 1.3))
+            count += 1
+        return count, replay_us + self._fixed_us * bool(replay_us)
 
     def run_steady_load(self) -> None:
         sim, rng = self._sim, self._rng
@@ -99,7 +106,8 @@ class SlowFollowers:
                 index, delayed_ms = self._commit_index(), self._delayed_ms()
         if self._delayed_ms() > delayed_ms:
             assert mean_us, "flow control: writes are delayed, although a follower is fast"
-            share = (self._commit_index() - index) * mean_us / (STEADY_MS * MS)
+            entry_us = mean_us * (1 + self._fixed_us / max(mean_us, BATCH_MS * MS))
+            share = (self._commit_index() - index) * entry_us / (STEADY_MS * MS)
             assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
             sim.throttled = True
 
