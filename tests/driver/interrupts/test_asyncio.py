@@ -94,7 +94,8 @@ async def test_statements_of_block_are_stored_together(
         assert not aconnection.in_transaction, point
         async with asyncio.timeout(WAIT_TIMEOUT_SECONDS), aconnection:
             await aconnection.execute(INSERT, ["next"])
-        assert await take_rows(server) in (["next"], ["a", "b", "next"]), point
+        stored = await take_rows(server)
+        assert stored == ["a", "b", "next"] or (point.error and stored == ["next"]), point
 
 
 @POINTS
@@ -121,7 +122,8 @@ async def test_pipeline_ends(server: FakeServer, aconnection: Any, points: Any) 
     for point in points():
         await point.run_async(write_in_block(point, aconnection.pipeline, aconnection, False))
         await aconnection.execute(INSERT, ["next"])
-        assert await take_rows(server) in (["next"], ["block", "next"]), point
+        stored = await take_rows(server)
+        assert stored == ["block", "next"] or (point.error and stored == ["next"]), point
 
 
 async def test_block_ends_if_canceled_behind_another_task(
@@ -141,15 +143,16 @@ async def test_block_ends_if_canceled_behind_another_task(
     assert await take_rows(server) == []
 
 
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
 @pytest.mark.parametrize("method", ["dispatch", "next_message"])
-def test_ctrl_c_in_callback_of_event_loop_loses_no_request(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch, method: str
+def test_signal_in_callback_of_event_loop_loses_no_request(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, method: str, kind: type[BaseException]
 ) -> None:
     def interrupt(*arguments: Any) -> None:
         monkeypatch.setattr(protocol.BaseStream, method, original)
         if method == "next_message":
             original(*arguments)
-        raise KeyboardInterrupt
+        raise kind
 
     original = getattr(protocol.BaseStream, method)
     with asyncio.Runner() as runner:
@@ -157,7 +160,7 @@ def test_ctrl_c_in_callback_of_event_loop_loses_no_request(
         monkeypatch.setattr(protocol.BaseStream, method, interrupt)
         loop = runner.get_loop()
         task = loop.create_task(connection.execute_fetchall("SELECT 1"))
-        with pytest.raises(KeyboardInterrupt):
+        with pytest.raises(kind):
             loop.run_until_complete(task)
         assert loop.run_until_complete(task) == [(1,)]
         runner.run(connection.close())
