@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _sqlite3
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -24,7 +25,7 @@ from raftsql_driver.steps import Lost, Send, Wait
 from tests.driver.fake import FakeServer
 from tests.driver.interrupts.rows import INSERT, take_rows
 from tests.support.interrupts import IGNORE_LEFTOVERS, Failure, Point, sweep
-from tests.support.waiting import WAIT_TIMEOUT_SECONDS
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.slow, IGNORE_LEFTOVERS]
 
@@ -59,6 +60,10 @@ def write_in_block(point: Point, block: Any, connection: Any, fails: bool) -> No
         point.resume()
         if fails:
             raise Failure
+
+
+AT_WITH = f"write_in_block:{write_in_block.__code__.co_firstlineno + 1} "
+"""The place of the `with` statement, which is also where its `__exit__` returns to."""
 
 
 def check_block(point: Point, rows: list[str], fails: bool) -> None:
@@ -100,7 +105,10 @@ def test_statements_of_block_are_stored_together(server: FakeServer) -> None:
             point.run(write)
             assert not connection.in_transaction, point
             connection.execute(INSERT, ["next"])  # The node has now seen all earlier requests.
-            assert take_rows(server)[:-1] in ([], ["a", "b"], ["a", "b", "c"]), point
+            rows = take_rows(server)
+            assert rows == ["a", "b", "c", "next"] or (
+                point.error is not None and rows in (["next"], ["a", "b", "next"])
+            ), point
 
 
 @FAILS
@@ -122,10 +130,8 @@ def test_outer_block_commits_no_nested_block_that_raised(server: FakeServer, fai
             else:
                 assert not was_lost, point
                 # The signal can also arrive in the caller, just after the block has ended.
-                may_be_stored = point.error is None or point.place.startswith("write_in_block")
-                rows = take_rows(server)
-                assert rows == ["outer"] or (may_be_stored and not fails), point
-                assert rows == ["block", "outer"] or point.error is not None, point
+                is_stored = point.error is None or (not fails and point.place.startswith(AT_WITH))
+                assert take_rows(server) == (["block", "outer"] if is_stored else ["outer"]), point
     assert lost
 
 
@@ -153,12 +159,16 @@ def test_pipeline_drops_no_statement_silently(server: FakeServer) -> None:
 
 
 def test_interrupted_commit_is_not_sent_again(server: FakeServer) -> None:
+    points = []
     with closing(connect(server.url, isolation_level="CONCURRENT")) as connection:
-        for point in sweep():
-            connection.execute(INSERT, ["a"])
+        for number, point in enumerate(sweep()):
+            points.append(point)
+            connection.execute(INSERT, [number])
             point.run(connection.commit)
             connection.commit()
-            assert take_rows(server) in ([], ["a"]), point
+    stored = Counter(take_rows(server))  # An interrupted commit may be applied during a later run.
+    for number, point in enumerate(points):
+        assert stored[number] in ([1] if point.error is None else [0, 1]), point
 
 
 @pytest.mark.parametrize("query", ["SELECT 1", "SELECT random()"], ids=["same", "different"])
@@ -238,8 +248,7 @@ def test_returned_slot_reaches_waiting_thread(server: FakeServer) -> None:
             connection = borrowed.pop()
             waiter = threading.Thread(target=lambda: borrowed.append(pool.getconn()), daemon=True)
             waiter.start()
-            while not pool.get_stats()["requests_waiting"]:
-                waiter.join(0.0001)
+            wait_until(lambda: pool.get_stats()["requests_waiting"], "the thread to wait")
             loan = connection._loan
             point.run(pool.putconn, connection)
             if connection._loan is loan:  # The signal came before the call.
