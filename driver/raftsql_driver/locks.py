@@ -19,7 +19,8 @@ from typing import Any
 def call_without_waiting(call: Callable[[], None], locks: Sequence[threading.RLock]) -> None:
     """Make a call that needs `locks`: now if they are free, and otherwise in a brief thread."""
     taken: list[bool] = []
-    # No signal handler runs inside a C function, so each `map` deals with all locks or with none.
+    # These calls are written in C and never block, so no signal handler runs in or between them.
+    # Each `map` therefore deals with all locks or with none.
     releases = map(methodcaller("release"), compress(locks, taken))
     try:
         taken.extend(map(methodcaller("acquire", False), locks))

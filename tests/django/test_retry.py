@@ -306,7 +306,7 @@ def test_request_survives_lost_session_save(
         if "django_session" in sql and not sql.startswith("SELECT"):
             saves.append(sql)
             if len(saves) == 1:
-                database.connection._transactions.abandon()
+                database.connection._transactions.abandon_on_close()
         return result
 
     with override_settings(
@@ -367,7 +367,7 @@ def test_timed_out_transaction_is_not_retried(helper: str) -> None:
 
 
 def lose_transaction() -> None:
-    connections["default"].connection._transactions.abandon()
+    connections["default"].connection._transactions.abandon_on_close()
 
 
 @pytest.mark.parametrize("helper", ["middleware", "run_transaction"])
