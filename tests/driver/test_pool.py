@@ -312,3 +312,10 @@ def test_pool_works_in_next_event_loop(server: FakeServer) -> None:
 
     assert [asyncio.run(read()) for _ in range(3)] == [(1,)] * 3
     asyncio.run(pool.close())
+
+
+def test_max_size_can_be_raised(server: FakeServer) -> None:
+    with ConnectionPool(server.url, max_size=1, timeout=0) as pool, pool.connection():
+        pool.max_size = 2
+        with pool.connection(), pytest.raises(errors.PoolTimeout):
+            pool.getconn()

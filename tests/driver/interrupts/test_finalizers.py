@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 import threading
@@ -100,6 +101,32 @@ def test_closed_generator_rolls_back_only_its_savepoint(server: FakeServer) -> N
         next(generator)
         generator.close()
     assert take_rows(server) == ["outer"]
+
+
+def test_collected_generator_loses_transaction_instead_of_waiting(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(connect(server.url)) as connection:
+        connection.execute(INSERT, ["outer"])
+        cycle: list[Any] = [write_in_generator(connection.transaction(), connection)]
+        cycle.append(cycle)
+        next(cycle[0])
+        with monkeypatch.context() as patch:
+            patch.delattr(Stream, "request")
+            del cycle
+            gc.collect()
+        with pytest.raises(errors.TransactionLost):
+            connection.commit()
+
+
+def test_dropped_pool_connection_is_closed_without_collector(server: FakeServer) -> None:
+    with ConnectionPool(server.url) as pool:
+        connection = pool.getconn()
+        connection.execute(INSERT, ["a"])
+        state = connection._state
+        del connection
+        assert state.closed
+        assert take_rows(server) == []
 
 
 @pytest.mark.slow
