@@ -91,3 +91,45 @@ def test_connection_that_was_closed_in_block_is_replaced(server: FakeServer) -> 
     database.close_if_unusable_or_obsolete()
     insert("next")
     assert take_rows(server) == ["next"]
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
+def test_handler_that_uses_connection_does_not_change_outcome(
+    server: FakeServer, fails: bool
+) -> None:
+    def view(point: Point) -> None:
+        with transaction.atomic():
+            point.pause()
+            insert("block")
+            point.resume()
+            if fails:
+                raise Failure
+
+    for point in sweep(connections["default"].ensure_connection):
+        point.run(view, point)
+        assert take_rows(server) == ([] if fails else ["block"]), point
+
+
+def test_transaction_outside_atomic_is_left_alone(server: FakeServer) -> None:
+    database = connections["default"]
+    database.set_autocommit(False, force_begin_transaction_with_broken_autocommit=True)
+    insert("a")
+    database.rollback()
+    database.set_autocommit(True)
+    assert take_rows(server) == []
+
+
+def test_hook_does_not_run_if_commit_is_interrupted_after_failed_hook(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt() -> None:
+        raise Interrupt
+
+    with pytest.raises(Interrupt), transaction.atomic():
+        transaction.on_commit(interrupt)
+    hooks = []
+    monkeypatch.setattr(connections["default"], "_commit", interrupt)
+    with suppress(Interrupt), transaction.atomic():
+        insert("a")
+        transaction.on_commit(lambda: hooks.append("ran"))
+    assert (take_rows(server), hooks) == ([], [])
