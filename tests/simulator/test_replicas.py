@@ -23,7 +23,7 @@ from tests.support.marks import sample
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
-SEEDS = (*range(1, 31), 41, 59)
+SEEDS = (*range(1, 31), 39, 41, 59)
 
 CORRUPTION_SEEDS = (4, 5, 7, 8, 12, 15, 23, 26, 38, 70, 202, 30199)
 

@@ -333,18 +333,19 @@ SCENARIOS: dict[str, Scenario] = {
 
 KNOWN_SEEDS: dict[str, int] = {
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 15,
+    "a write with an unknown outcome is reported as failed": 6,
     "a COMMIT is acknowledged before a majority has it": 7,
-    "a new leader executes before it has applied its log": 1,
-    "a write is acknowledged before it is committed": 2,
-    "a deposed leader does not roll back": 1,
-    "the chunks of a deposed leader are applied": 3,
-    "a stale read reports the wrong age": 5,
-    "a stuck node copies from a minority": 2,
-    "a node that copied an entry counts toward the majority": 6,
-    "a snapshot from the leader overwrites a stuck node": 18,
+    "a new leader executes before it has applied its log": 29,
+    "a write is acknowledged before it is committed": 1,
+    "a deposed leader does not roll back": 6,
+    "the chunks of a deposed leader are applied": 7,
+    "a stuck node copies from a minority": 3,
+    "a node that copied an entry counts toward the majority": 9,
+    "a snapshot from the leader overwrites a stuck node": 7,
     "there is no flow control": 5,
-    "flow control follows the slowest follower": 15,
+    "a read is served before its read index is applied": 7,
+    "a transaction's reads are not validated against a batch in flight": 1,
+    "the stored position advances over staged chunks": 1,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
 
