@@ -155,6 +155,8 @@ class Client:
     token: int = 0
     seen: dict[int, int] = field(default_factory=dict)
     """The highest value of each counter that this session has read."""
+    patience_us: int = CLIENT_TIMEOUT_US
+    """The time after which a request without a response counts as lost."""
 
     def begin(self) -> None:
         """Start the client after a random delay."""
@@ -176,7 +178,7 @@ class Client:
         timeline = self.sim.timeline
         delay = self.sim.network_us()
         timeline.after(delay, self._arrive, request, send, process.incarnation)
-        timeline.after(CLIENT_TIMEOUT_US, request.lost)
+        timeline.after(self.patience_us, request.lost)
 
     def _arrive(self, request: Request, send: Callable[[Request], None], incarnation: int) -> None:
         process = request.process
@@ -217,6 +219,9 @@ class Client:
     def _is_burst(self) -> bool:
         return self.sim.is_always_burst or self.sim.timeline.now % BURST_EVERY_US < BURST_US
 
+    def _write_timeout_ms(self) -> int:
+        return random_sql.timeout_ms(self.sim.rng)
+
     def _choose_node(self) -> Process:
         leader = self.sim.leader()
         if leader is not None and self.sim.rng.random() < 0.7:
@@ -255,7 +260,7 @@ class Client:
         while True:
 
             def send(request: Request) -> None:
-                deadline = _now(request) + random_sql.timeout_ms(self.sim.rng)
+                deadline = _now(request) + self._write_timeout_ms()
                 _replica(request).write(
                     Write(
                         CommandKind.WRITE,

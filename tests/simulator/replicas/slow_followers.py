@@ -31,6 +31,9 @@ ENTRY_US = (4 * MS, 10 * MS, 25 * MS, 60 * MS)
 BOUND_MS = 600
 """The bound of the backlog, which swings around its target."""
 
+WRITER_TIMEOUT_MS = 30_000
+"""The other clients' timeouts are shorter than the writers' queue, so every write would expire."""
+
 STEADY_MS = 3_000
 MAX_PAUSE_MS = 2_000
 HOPELESS_MS = 20_000
@@ -164,7 +167,7 @@ class _Writer(Client):
     def __init__(
         self, sim: ReplicaSimulation, number: int, *, think_us: int, uses_transactions: bool
     ) -> None:
-        super().__init__(sim, number)
+        super().__init__(sim, number, patience_us=WRITER_TIMEOUT_MS * MS)
         self._think_us = think_us
         self._uses_transactions = uses_transactions and number % 4 == 0
 
@@ -177,6 +180,9 @@ class _Writer(Client):
             yield from (
                 self._increment_in_transaction() if self._uses_transactions else self._increment()
             )
+
+    def _write_timeout_ms(self) -> int:
+        return WRITER_TIMEOUT_MS
 
     def _choose_node(self) -> Process:
         return self.sim.leader() or super()._choose_node()
