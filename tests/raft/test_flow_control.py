@@ -82,10 +82,18 @@ def test_fixed_cost_of_a_batch_is_no_overload() -> None:
     assert meter.pace_us(1_000, 50) == 0
 
 
-def test_follower_stops_asking_after_it_has_caught_up(overloaded: Follower) -> None:
-    for _ in range(3 * WINDOW_MS // 20):
+def test_follower_stops_asking_once_it_is_mostly_idle(overloaded: Follower) -> None:
+    for _ in range(3 * WINDOW_MS // 60):
+        overloaded.now += 40
         overloaded.apply(2, ms=20)
     assert overloaded.pace_us(2) == 0
+
+
+def test_follower_keeps_asking_while_its_pace_keeps_it_just_busy(overloaded: Follower) -> None:
+    for _ in range(100):
+        overloaded.now += 20
+        overloaded.apply(1, ms=100)
+        assert overloaded.pace_us(0) > 0
 
 
 def test_one_long_write_does_not_slow_the_writes_behind_it() -> None:
