@@ -116,9 +116,11 @@ class SlowFollowers:
 
     def _fail_over(self) -> None:
         sim = self._sim
+        sim.network.slow.clear()  # The promise is for a local network.
+        for _ in range(2):  # A closed connection doesn't overtake the messages on the slow links.
+            self._advance()
         leader = sim.leader()
         assert leader is not None
-        sim.network.slow.clear()  # The promise is for a local network.
         leader.crash()
         for process in sim.processes.values():
             if process.node is not None:
