@@ -5,8 +5,6 @@
 - If the file `DATA_DIR.crashes` exists, `sin` kills the node.
 - While the file `DATA_DIR.paused` exists, `sin` blocks, and so does receiving a file.
 - While the file `DATA_DIR.slow` exists, the replay of each write takes `SLOW_SECONDS` more.
-- While the file `DATA_DIR.cold` exists, the node seems to read from its disk. It appends the rowids
-  that it prefetches to `DATA_DIR.prefetched`.
 """
 
 from __future__ import annotations
@@ -27,8 +25,6 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.writes.replay import replay as original_replay
 from raftsql.raft.messages import Entry
 from raftsql.replica.files.file_store import PartialFile
-from raftsql.replica.reads.readers import Readers
-from raftsql_common import platform
 
 MARK = b"fail to apply"
 
@@ -36,7 +32,7 @@ SLOW_SECONDS = 0.05
 
 
 def inject(directory: Path) -> None:
-    original_write, original_prefetch = PartialFile.write, Readers.prefetch
+    original_write = PartialFile.write
     original_connect, original_apply = StateMachine._connect, StateMachine.apply
 
     def pause() -> None:
@@ -78,17 +74,7 @@ def inject(directory: Path) -> None:
             time.sleep(SLOW_SECONDS)
         return original_replay(*arguments, **options)
 
-    def read_bytes() -> int:
-        return time.monotonic_ns() if directory.with_suffix(".cold").exists() else 0
-
-    def prefetch(self: Readers, table: str, rowids: Sequence[int]) -> None:
-        original_prefetch(self, table, rowids)
-        with directory.with_suffix(".prefetched").open("a") as file:
-            print(table, *rowids, file=file)
-
     engine.apply.replay = replay  # type: ignore[attr-defined]
-    platform.read_bytes = read_bytes
-    Readers.prefetch = prefetch  # type: ignore[method-assign]
     PartialFile.write = write  # type: ignore[method-assign]
     StateMachine._connect = connect  # type: ignore[method-assign]
     StateMachine.apply = apply  # type: ignore[method-assign]

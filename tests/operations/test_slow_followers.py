@@ -74,18 +74,3 @@ def test_lag_counts_entries_that_are_stored_but_not_applied(nodes: SwitchedClust
             "all nodes to store the entries",
         )
         assert max(metric(nodes, leader, "raft_peer_lag_entries")) >= 20
-
-
-def test_follower_that_reads_from_its_disk_prefetches_rows(nodes: SwitchedCluster) -> None:
-    follower = nodes.follower()
-    prefetched = nodes.data(follower).with_suffix(".prefetched")
-    with closing(nodes.connect()) as connection:
-        connection.execute("INSERT INTO t(rowid) VALUES (7)")
-        with nodes.fault(follower, "cold"), nodes.fault(follower, "slow"):
-
-            def has_prefetched() -> bool:
-                connection.execute("UPDATE t SET x = 1")
-                return prefetched.exists() and "t 7" in prefetched.read_text()
-
-            nodes.wait_until(has_prefetched, "a prefetch")
-    assert nodes.verify()["equal"]

@@ -1,6 +1,6 @@
 """Observes the rows that a write changes, with SQLite's preupdate hook.
 
-The hook has four jobs:
+The hook has three jobs:
 
 * It computes a digest of the changed rows. The leader logs the digest, and every replay compares it
   with its own. The digest detects accidents, but not tampering.
@@ -9,7 +9,6 @@ The hook has four jobs:
 * It detects an FTS5 option whose name is not lowercase. FTS5 stores each spelling in its own row.
   A connection uses the value that was set last, but after a restart, the one that sorts last.
   It also detects a value that is too long.
-* It notes the first updated and deleted rows, which a follower may prefetch.
 
 The digest doesn't cover everything, and `raftsql verify` compares the rest:
 
@@ -44,9 +43,6 @@ without calling the hook, so the limit leaves room for them."""
 
 MAX_DIGESTED_ROWS: Final = 10_000
 """Maximum number of rows of one request whose values are part of its digest."""
-
-MAX_LOGGED_ROWIDS: Final = 100
-"""The number of a request's first rows whose rowids are logged for prefetching."""
 
 MAX_DIGESTED_BYTES: Final = 4 << 20
 """The size of the digested values after which a request's rows are only counted."""
@@ -119,8 +115,6 @@ class ChangedRows:
         """The number of the first row that may be huge, or 0."""
         self.count = 0
         """The number of changed rows. The caller adds the rows that the hook didn't observe."""
-        self.rowids: dict[str, list[int]] = {}
-        """The rowids of the first updated and deleted rows, by table. A replay collects none."""
         self._sum = 0
         """The sum of the rows' checksums, which doesn't depend on the order of the changes."""
         self._spare_bytes = MAX_DIGESTED_BYTES
@@ -161,8 +155,6 @@ class ChangedRows:
                     self.rejection = _INVALID_OPTION
             return
         self.count += 1
-        if not self._is_replay and self.count <= MAX_LOGGED_ROWIDS and change.op != "INSERT":
-            self.rowids.setdefault(table, []).append(change.rowid)
         if self.count > MAX_DIGESTED_ROWS or self._spare_bytes < 0:
             return
         if not (self._is_replay or self.huge_row):
