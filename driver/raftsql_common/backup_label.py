@@ -34,7 +34,7 @@ class _Versioned(msgspec.Struct):
     format: int
 
 
-class Origin(msgspec.Struct, frozen=True):
+class BackupOrigin(msgspec.Struct, frozen=True):
     """Where and when a backup was taken. A field is empty if it is unknown."""
 
     cluster: str = ""
@@ -42,7 +42,7 @@ class Origin(msgspec.Struct, frozen=True):
     time: str = ""
 
 
-def add_label(path: Path, origin: Origin) -> None:
+def add_label(path: Path, origin: BackupOrigin) -> None:
     """Label a closed database file."""
     remove_label(path)
     with path.open("a+b") as file:
@@ -60,7 +60,7 @@ def check_format(document: bytes) -> None:
             raise NewerBackup(problem)
 
 
-def read_label(file: IO[bytes]) -> Origin | None:
+def read_label(file: IO[bytes]) -> BackupOrigin | None:
     """Return the origin of a newly opened file, or None if it has no readable label.
 
     Raises NewerBackup.
@@ -74,7 +74,7 @@ def read_label(file: IO[bytes]) -> Origin | None:
         label = page.removeprefix(_PREFIX)
         check_format(label)
         with suppress(*_DAMAGED):
-            return msgspec.json.decode(label, type=Origin)
+            return msgspec.json.decode(label, type=BackupOrigin)
     return None
 
 

@@ -31,7 +31,7 @@ from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.remote import TransactionClient
 
 try:
     from opentelemetry import trace
@@ -101,7 +101,7 @@ class _Call:
         self._transactions = transactions
         self._mode = address.tracing
         self._transaction_before = transactions.current
-        self._transaction: RemoteTransaction | None = None
+        self._transaction: TransactionClient | None = None
         self._began_ns = time.time_ns()
         self._span: Span | None = None
         self._opens_session = False
@@ -227,7 +227,7 @@ class _Call:
             span.set_attribute("error.type", name or type(error).__qualname__)
             span.set_status(Status(StatusCode.ERROR))
 
-    def _end_transaction(self, transaction: RemoteTransaction, error: BaseException | None) -> None:
+    def _end_transaction(self, transaction: TransactionClient, error: BaseException | None) -> None:
         if transaction.span is None:
             return
         span: Span = transaction.span[0]

@@ -15,7 +15,7 @@ import raftsql
 from raftsql.engine.sqlite.fingerprint import fingerprint
 from raftsql.replica.database import DatabaseStatus, WriteLockHolder
 from raftsql.session.activity import BlockedWrites
-from raftsql.session.metrics import Kind, Outcome, RequestMetrics, shortened
+from raftsql.session.metrics import RequestKind, RequestMetrics, RequestOutcome, shortened
 from raftsql_common.routing import MAIN
 
 MAX_STATUS_CHARACTERS: Final = 500
@@ -83,9 +83,12 @@ def printable_line(text: str) -> str:
 def statement_counts(request_metrics: RequestMetrics) -> dict[str, Any]:
     """Return the numbers of successful reads and writes, and a histogram of write latency."""
     request_metrics.record_completed()
-    written = [request_metrics.cells[kind][Outcome.DONE] for kind in (Kind.WRITE, Kind.COMMIT)]
+    written = [
+        request_metrics.cells[kind][RequestOutcome.DONE]
+        for kind in (RequestKind.WRITE, RequestKind.COMMIT)
+    ]
     return {
         "writes": sum(durations.count for durations in written),
-        "reads": request_metrics.cells[Kind.READ][Outcome.DONE].count,
+        "reads": request_metrics.cells[RequestKind.READ][RequestOutcome.DONE].count,
         "write_buckets": [sum(counts) for counts in zip(*(d.counts for d in written), strict=True)],
     }

@@ -32,7 +32,7 @@ class SecretFileError(Exception):
     """The secret file is missing, unreadable or invalid."""
 
 
-class DecryptionError(Exception):
+class WrongSecret(Exception):
     """The data was encrypted with a different secret or for a different user, or was modified."""
 
 
@@ -109,7 +109,7 @@ class ClusterSecret:
         """Return whether a password verifier was encrypted with the current secret."""
         try:
             decrypt_with(self.password_keys[:1], encrypted, user)
-        except DecryptionError:
+        except WrongSecret:
             return False
         return True
 
@@ -127,7 +127,7 @@ def decrypt_with(keys: Iterable[bytes], encrypted: bytes, label: str) -> bytes:
         for key in keys:
             with suppress(InvalidTag):
                 return AESGCM(key).decrypt(nonce, ciphertext, label.encode())
-    raise DecryptionError
+    raise WrongSecret
 
 
 def new_secret() -> ClusterSecret:

@@ -47,7 +47,7 @@ class Validity(NamedTuple):
         return cls(certificate.not_valid_before_utc, certificate.not_valid_after_utc)
 
 
-class Expiry(NamedTuple):
+class CertificateExpiry(NamedTuple):
     """The validity of a certificate if it is known, and of its CAs in the order of their expiry."""
 
     certificate: Validity | None
@@ -146,7 +146,7 @@ class Certificates:
 
     def _read(
         self,
-    ) -> tuple[ssl.SSLContext, ssl.SSLContext, grpc.ChannelCredentials, Expiry]:
+    ) -> tuple[ssl.SSLContext, ssl.SSLContext, grpc.ChannelCredentials, CertificateExpiry]:
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in (server, client):
@@ -169,7 +169,9 @@ class Certificates:
         authority = None if self._authority is None else _of_file(self._authority, Path.read_bytes)
         key = _of_file(self._key, Path.read_bytes)
         chain = _of_file(self._certificate, Path.read_bytes)
-        expiry = Expiry(validity_of(chain), _authority_validities(chain, authority or b""))
+        expiry = CertificateExpiry(
+            validity_of(chain), _authority_validities(chain, authority or b"")
+        )
         return server, client, grpc.ssl_channel_credentials(authority, key, chain), expiry
 
 

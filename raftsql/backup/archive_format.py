@@ -81,7 +81,7 @@ class BaseBackup(NamedTuple):
     """Whether the file is smaller than its name says."""
 
 
-class Segment(NamedTuple):
+class ArchiveSegment(NamedTuple):
     """A log segment in the archive, as described by its file name."""
 
     cluster: str
@@ -113,7 +113,7 @@ class Marker(NamedTuple):
     size_bytes: int
 
 
-ArchiveFile: TypeAlias = BaseBackup | Segment | Marker
+ArchiveFile: TypeAlias = BaseBackup | ArchiveSegment | Marker
 
 
 def is_own(file: ArchiveFile, history: Lineage) -> bool:
@@ -212,7 +212,7 @@ def encode_archive_segment(content: SegmentContent) -> bytes:
     return _MAGIC + zlib.compress(msgspec.msgpack.encode(content), COMPRESSION)
 
 
-def decode_archive_segment(data: bytes, segment: Segment) -> SegmentContent:
+def decode_archive_segment(data: bytes, segment: ArchiveSegment) -> SegmentContent:
     """Decode a segment, and validate it against its file name."""
     if not data.startswith(_MAGIC):
         raise ArchiveError(f"{segment.name} is not a log segment")
@@ -257,5 +257,5 @@ def _parse_name(file: StoredFile) -> ArchiveFile | None:
     if extension == MARKER_EXTENSION:
         return Marker(cluster, index, term, clock_ms, bool(suffix), *rest)
     if first:
-        return Segment(cluster, int(first), index, term, clock_ms, bool(suffix), *rest)
+        return ArchiveSegment(cluster, int(first), index, term, clock_ms, bool(suffix), *rest)
     return None

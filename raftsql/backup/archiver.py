@@ -34,9 +34,9 @@ from raftsql.backup.archive_format import (
     ENCRYPTED_EXTENSION,
     MARKER_EXTENSION,
     ArchiveError,
+    ArchiveSegment,
     BaseBackup,
     Marker,
-    Segment,
     SegmentContent,
     archive_files,
     describe_password_key,
@@ -64,7 +64,7 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.database import Database, JobCancelled, RequestError
 from raftsql.sql.commands import CommandKind, build_of, changes_data, encode
 from raftsql.storage.errors import EntriesCompacted, StorageError
-from raftsql.util.jobs import Job, Jobs, OnError, Outcome
+from raftsql.util.jobs import Job, Jobs, OnError, StepOutcome
 from raftsql.util.threads import DaemonThreads
 
 log = logging.getLogger("raftsql.backup")
@@ -188,11 +188,11 @@ class Archiver:
 
     # Log segments.
 
-    async def _archive_log(self) -> Outcome | None:
+    async def _archive_log(self) -> StepOutcome | None:
         if not self._database.group.leads:
             self._state, self._complete_index, self._complete_at = None, 0, monotonic()
             self._database.log.retain_after(None)
-            return Outcome.NOT_DUE
+            return StepOutcome.NOT_DUE
         with suppress(JobCancelled):  # The next run follows the restore or the election.
             try:
                 await self._send_log(self._current() or await self._resume())
@@ -299,20 +299,20 @@ class Archiver:
             state.start = max(state.start, segment.last)  # Later points need a base backup.
         return has_more
 
-    def _upload_segment(self, content: SegmentContent, state: ArchiveState) -> Segment:
+    def _upload_segment(self, content: SegmentContent, state: ArchiveState) -> ArchiveSegment:
         description = _in_timeline(describe_segment(content), content.last, state.lineage)
         directory = segment_directory(self._cluster, state.next_upload)
         data = encode_archive_segment(content)
         (segment,) = archive_files([self._upload_bytes(data, description, ".log", directory)])
-        assert isinstance(segment, Segment)
+        assert isinstance(segment, ArchiveSegment)
         return segment
 
     # Base backups.
 
-    async def _archive_base(self) -> Outcome | None:
+    async def _archive_base(self) -> StepOutcome | None:
         state = self._current()
         if not (state and rules.is_base_due(state, self._database.state.clock_ms)):
-            return Outcome.NOT_DUE
+            return StepOutcome.NOT_DUE
         started_bytes = state.since_bytes
         base = await self._upload_base(state.lineage)
         log.info("archived a base backup at entry %d", base.last)
@@ -348,12 +348,12 @@ class Archiver:
 
     # The periodic check.
 
-    async def _check_archive(self) -> Outcome | None:
+    async def _check_archive(self) -> StepOutcome | None:
         """Check the archive if that is due. Raises ArchiveError while it has a problem."""
         if not self._database.group.leads:
             self._problem = None
         state, (term, due_at) = self._current(), self._checked
-        outcome: Outcome | None = Outcome.NOT_DUE
+        outcome: StepOutcome | None = StepOutcome.NOT_DUE
         if state and (state.lineage.term != term or monotonic() >= due_at):
             with suppress(JobCancelled):
                 self._problem, outcome = await self._check(state), None

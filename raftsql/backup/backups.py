@@ -32,18 +32,18 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import (
+    Comparison,
     CorruptionFound,
     Database,
     JobCancelled,
     NoChecksum,
-    Report,
     RequestError,
     shrink,
 )
 from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql.util.clock import format_time
 from raftsql.util.threads import JobThread
-from raftsql_common.backup_label import Origin, add_label
+from raftsql_common.backup_label import BackupOrigin, add_label
 from raftsql_proto import admin_pb2
 
 MAX_BACKUPS: Final = 2
@@ -82,7 +82,9 @@ class Backups:
         for leftover in database.files.directory.glob("backup-*.copy"):
             leftover.unlink(missing_ok=True)
 
-    async def stream(self, origin: Origin, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
+    async def stream(
+        self, origin: BackupOrigin, *, stale: bool
+    ) -> AsyncIterator[admin_pb2.BackupPart]:
         """Copy the database, label the copy with `origin`, and yield it in parts.
 
         Closing the iterator cancels the backup. So does a client that stops reading, because it
@@ -102,7 +104,9 @@ class Backups:
                         f" {STALL_SECONDS:g} s"
                     )
 
-    async def _parts(self, job: _Job, origin: Origin) -> AsyncGenerator[admin_pb2.BackupPart, None]:
+    async def _parts(
+        self, job: _Job, origin: BackupOrigin
+    ) -> AsyncGenerator[admin_pb2.BackupPart, None]:
         copying = asyncio.create_task(job.thread.run(lambda: job.open_copy(origin)))
         try:
             while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:
@@ -182,7 +186,7 @@ class _Job:
         if self._is_closed:
             raise JobCancelled("the client canceled the backup")
 
-    def open_copy(self, origin: Origin) -> tuple[IO[bytes], int]:
+    def open_copy(self, origin: BackupOrigin) -> tuple[IO[bytes], int]:
         """Copy the database without internal tables. Return the open, unlinked file and its
         size."""
         self.copy()
@@ -270,21 +274,21 @@ async def verify(
 
 def repair_report(
     index: int, checksums: Sequence[NodeChecksum], comparison: Mapping[str, Any]
-) -> Report | None:
+) -> Comparison | None:
     """Return what the members must learn from a comparison, or None if there is no majority."""
     if not comparison["majority"]:
         return None
     diverged = {node for table in comparison["differences"] for node in table["nodes"]}
     differing = sorted({*diverged, *comparison["corrupted"]})
     compared = [member.node for member in checksums if member.checksum is not None]
-    return Report(index, [node for node in compared if node not in differing], differing)
+    return Comparison(index, [node for node in compared if node not in differing], differing)
 
 
 def _send_report(
     database: Database,
     file_transfer: FileTransfer,
     members: Collection[NodeId],
-    report: Report,
+    report: Comparison,
 ) -> None:
     """Send `report` to all members, which starts a repair on those that differ.
 

@@ -24,8 +24,8 @@ from raftsql.backup.archive import Archive
 from raftsql.backup.archive_format import (
     ArchiveError,
     ArchiveFile,
+    ArchiveSegment,
     BaseBackup,
-    Segment,
     archive_files,
     is_own,
 )
@@ -149,7 +149,7 @@ class Listing:
                 break
         return self._own(self.files)
 
-    def tail(self) -> tuple[Archive, Iterator[Segment]]:
+    def tail(self) -> tuple[Archive, Iterator[ArchiveSegment]]:
         """Return the base backups with the last segments, and the older ones, newest first."""
         newest = self.since(math.inf)
         rest = [name for name in reversed(self.directories) if name not in self.segments]

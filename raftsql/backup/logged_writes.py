@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftsql.backup.archive import END_OF_TIME_MS, Archive
-from raftsql.backup.archive_format import ArchiveError, Segment, is_restore
+from raftsql.backup.archive_format import ArchiveError, ArchiveSegment, is_restore
 from raftsql.engine.statements.headers import HEADER_BYTES, header_of
 from raftsql.raft.messages import EntryKind
 from raftsql.sql.commands import texts_of, user_of
@@ -46,7 +46,7 @@ def newest_writes(
     *,
     last: int,
     until_ms: int = END_OF_TIME_MS,
-    older: Iterable[Segment] = (),
+    older: Iterable[ArchiveSegment] = (),
 ) -> Iterator[tuple[int, list[LoggedWrite]]]:
     """Find the newest writes that mention `table`, up to a limit of `last` writes.
 
@@ -85,7 +85,7 @@ def newest_writes(
         yield segment.clock_ms, result[:last]
 
 
-def _segment_writes(archive: Archive, segment: Segment, table: str) -> Iterator[LoggedWrite]:
+def _segment_writes(archive: Archive, segment: ArchiveSegment, table: str) -> Iterator[LoggedWrite]:
     """Yield the statements in `segment` that mention `table`, newest first.
 
     If `table` is empty, yield all statements.

@@ -37,7 +37,7 @@ from raftsql.replica.database import (
     RequestError,
     free,
 )
-from raftsql.sql.classify import Mode
+from raftsql.sql.classify import DeterminismMode
 from raftsql.sql.commands import CommandKind, ErrorCode, Restore, encode
 from raftsql.util.jobs import spawn
 from raftsql.util.progress import Stalled, reports
@@ -76,7 +76,9 @@ class RestoreRejected(CallRejected):
 class Restores:
     """Coordinates restores on the leader, one at a time."""
 
-    def __init__(self, database: Database, file_transfer: FileTransfer, mode: Mode) -> None:
+    def __init__(
+        self, database: Database, file_transfer: FileTransfer, mode: DeterminismMode
+    ) -> None:
         self._database = database
         self._file_transfer = file_transfer
         self._mode = mode
@@ -353,7 +355,9 @@ class RestoreUpload:
     All methods of this class block, and must be called from the same thread.
     """
 
-    def __init__(self, file_store: FileStore, mode: Mode, expired: Callable[[], bool]) -> None:
+    def __init__(
+        self, file_store: FileStore, mode: DeterminismMode, expired: Callable[[], bool]
+    ) -> None:
         """Prepare to receive a file into `file_store`.
 
         `expired` is a callback that returns whether the client has disconnected.

@@ -53,7 +53,7 @@ class Retention:
                 self._cleared_up_to = expiry.kept
                 self._delete(expiry, [file for file in listing.top if isinstance(file, Marker)])
 
-    def _delete_segments(self, expiry: rules.Expiry, listing: Listing) -> bool:
+    def _delete_segments(self, expiry: rules.ExpiredFiles, listing: Listing) -> bool:
         """Delete expired segments, oldest first, and return whether none is left."""
         count = 0
         for directory in listing.directories:
@@ -68,6 +68,6 @@ class Retention:
                 self._destination.delete_if_empty(directory)
         return True
 
-    def _delete(self, expiry: rules.Expiry, files: Iterable[ArchiveFile]) -> None:
+    def _delete(self, expiry: rules.ExpiredFiles, files: Iterable[ArchiveFile]) -> None:
         for file in filter(expiry.includes, files):
             self._destination.delete(file.name)

@@ -27,9 +27,9 @@ from typing import Final, NamedTuple
 from raftsql.backup.archive import Archive
 from raftsql.backup.archive_format import (
     ArchiveFile,
+    ArchiveSegment,
     BaseBackup,
     Marker,
-    Segment,
     is_forgotten,
     is_own,
 )
@@ -92,7 +92,7 @@ def resume(archive: Archive, fresh: ArchiveState, compacted: int, profile: str) 
         profile: The profile of new files. A restore of new entries must not need another one.
     """
     bases, segments = archive.bases, archive.segments
-    files: list[BaseBackup | Segment] = [*bases, *segments]
+    files: list[BaseBackup | ArchiveSegment] = [*bases, *segments]
     runs = archive.runs()
     # Segments that were not listed may follow an older base backup.
     listed = min([runs[0].start - 1, *(base.last for base in bases[-1:])]) if runs else 0
@@ -164,7 +164,7 @@ def _is_conflict_marker(file: ArchiveFile) -> bool:
     return isinstance(file, Marker) and file.is_conflict
 
 
-class Expiry(NamedTuple):
+class ExpiredFiles(NamedTuple):
     """The files that no point within the retention period needs."""
 
     lineage: Lineage
@@ -193,7 +193,7 @@ def find_expiry(
     now_ms: int,
     keep_ms: int,
     seen_ms: Mapping[BaseBackup, float],
-) -> Expiry | None:
+) -> ExpiredFiles | None:
     """Decide what has expired in an intact archive without a conflict. Return None if in doubt.
 
     Args:
@@ -214,7 +214,7 @@ def find_expiry(
     kept = next((base for base, age in zip(bases, ages, strict=True) if age >= keep_ms), None)
     # Only older markers can tell whether a forgotten file belongs to this history.
     is_remembered = not any(is_forgotten(base, lineage) for base in every_base)
-    return Expiry(lineage, newest.profile, kept, now_ms - keep_ms if is_remembered else 0)
+    return ExpiredFiles(lineage, newest.profile, kept, now_ms - keep_ms if is_remembered else 0)
 
 
 def _is_presumed_own(file: ArchiveFile, lineage: Lineage) -> bool:

@@ -20,7 +20,7 @@ from raftsql_common.compression import compressed
 from raftsql_driver.sql.export import copy_script
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import left_out_note, receive
-from raftsql_shell.output import CommandError, Progress
+from raftsql_shell.output import CommandError, ProgressLine
 
 
 def download(admin: AdminClient, node: str, copy: Path, options: argparse.Namespace) -> Any:
@@ -93,7 +93,7 @@ def showing_size(path: Path, stage: str = "unpacking") -> Iterator[None]:
     done = threading.Event()
 
     def show() -> None:
-        with Progress() as progress:
+        with ProgressLine() as progress:
             while not done.wait(REPORT_SECONDS):
                 progress.show(f"{stage}: {path.stat().st_size >> 20} MiB")
 

@@ -70,7 +70,7 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     for message in mapping.ignored_files(urls):
         _report(f"warning: {message}")
     with tempfile.NamedTemporaryFile("rb", prefix="raftsql-run-") as file:
-        activity = Activity(file, urls)
+        activity = FileUseLog(file, urls)
         code = _supervise(options.command, urls, activity)
         activity.list_local_files()
     return _exit_like(code)
@@ -119,12 +119,12 @@ def _check_interpreter(command: list[str]) -> None:
             return
 
 
-def _supervise(command: list[str], urls: dict[str, str], activity: Activity) -> int:
+def _supervise(command: list[str], urls: dict[str, str], activity: FileUseLog) -> int:
     """Run the command, and return its exit code, or the negative number of a fatal signal."""
     environment = {**os.environ, hook.REPORT_VARIABLE: activity.path}
     mapping.export(urls, environment)
     local_files = mapping.LocalFiles(urls)
-    child = Child()
+    child = CommandProcess()
     try:
         process = child.start(command, environment)
     except OSError as error:
@@ -143,7 +143,7 @@ def _supervise(command: list[str], urls: dict[str, str], activity: Activity) -> 
             return process.returncode
 
 
-class Activity:
+class FileUseLog:
     """Follows the file in which the command's processes report their use of SQLite files."""
 
     def __init__(self, file: IO[bytes], redirected: Iterable[str]) -> None:
@@ -186,7 +186,7 @@ class Activity:
             _report("\n  ".join([heading, *paths]))
 
 
-class Child:
+class CommandProcess:
     """Starts a process, and forwards signals to it, including those that arrive while it starts."""
 
     def __init__(self) -> None:

@@ -33,6 +33,7 @@ from raftsql.net.calls import Context
 from raftsql.net.dialer import Dialer, Unreachable
 from raftsql.raft.messages import NodeId, Position, SnapshotMeta
 from raftsql.replica.database import (
+    Comparison,
     CorruptionFound,
     Database,
     FetchedSnapshot,
@@ -44,7 +45,6 @@ from raftsql.replica.database import (
     PartialFile,
     RaftSnapshot,
     RepairStatus,
-    Report,
     VacuumState,
     VacuumStatus,
 )
@@ -222,13 +222,13 @@ class FileTransfer:
             return None
         return VacuumStatus(VacuumState(response.state), response.reason, response.code)
 
-    def report_later(self, node: NodeId, report: Report) -> None:
+    def report_later(self, node: NodeId, report: Comparison) -> None:
         """Send `report` to `node` in the background."""
         task = spawn(self._report(node, report))
         self._reports.add(task)
         task.add_done_callback(self._reports.discard)
 
-    async def _report(self, node: NodeId, report: Report) -> None:
+    async def _report(self, node: NodeId, report: Comparison) -> None:
         request = wire.ComparisonReport(
             hello=self._me.hello(node),
             index=report.position,
@@ -447,7 +447,7 @@ class FileTransfer:
 
     async def Repair(self, request: wire.ComparisonReport, context: Context) -> wire.TaskResponse:
         """Handle the result of a comparison of the replicas, which may start a repair."""
-        report = Report(request.index, list(request.healthy), list(request.differing))
+        report = Comparison(request.index, list(request.healthy), list(request.differing))
         return wire.TaskResponse(accepted=self._database.repair.report_comparison(report))
 
     def Prefetch(self, request: wire.PrefetchRequest) -> AsyncIterator[wire.TaskResponse]:

@@ -29,8 +29,8 @@ from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
 from raftsql.replica.database import (
     MAX_HAND_OVER_SECONDS,
     Database,
-    Release,
     RequestError,
+    SoftwareRelease,
     TransferFailed,
 )
 from raftsql.util.clock import wall_ms
@@ -88,7 +88,7 @@ class Peers:
         self.on_member_changed: Callable[[], None] = lambda: None
         """Called on the leader once it has applied the change that a node has requested."""
         self.observers: list[ServerObserver] = []
-        self.releases: dict[NodeId, Release] = {}
+        self.releases: dict[NodeId, SoftwareRelease] = {}
         """The release of this node, and of each other node as of its last handshake."""
         self._unlisted: dict[NodeId, Member] = {}
         """Peers that have connected but are not yet members according to this node's log."""
@@ -107,7 +107,7 @@ class Peers:
         self.files = files
         self._is_started = True
         me = self._me = self._bootstrap.me
-        self.releases[me.node] = Release(me.version, me.fingerprint, me.max_cluster_version)
+        self.releases[me.node] = SoftwareRelease(me.version, me.fingerprint, me.max_cluster_version)
         self._database = database
         self._group = database.group
         self._group.own_address = me.address
@@ -303,7 +303,7 @@ class Peers:
     def peer_connected(self, hello: wire.PeerHello) -> None:
         """Record that a peer is alive, and connect to the peer even if it is not a member yet."""
         self._database.peers.connected(hello.node, hello.max_lease_ms)
-        self.releases[hello.node] = Release(
+        self.releases[hello.node] = SoftwareRelease(
             hello.version, hello.fingerprint, hello.max_cluster_version
         )
         self._database.peers.clock_read(hello.node, hello.clock_ms)

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
-from raftsql.replica.database import Database, RaftGroup, Release, RequestError
+from raftsql.replica.database import Database, RaftGroup, RequestError, SoftwareRelease
 from raftsql.sql.commands import ClusterState, CommandKind, encode
 from raftsql.util.jobs import Jobs
 
@@ -26,7 +26,7 @@ VERSION_POLL_SECONDS: Final = 0.25
 PROPOSE_SECONDS: Final = 10.0
 
 
-def next_version(current: int, releases: Collection[Release], members: int) -> int:
+def next_version(current: int, releases: Collection[SoftwareRelease], members: int) -> int:
     """Return the version for a cluster of `members` nodes whose responsive nodes run `releases`.
 
     A member that is down may return with any release, so the version then stays the same.
@@ -58,7 +58,7 @@ async def _raise_version(database: Database) -> None:
     log.info("the cluster version is %d", version)
 
 
-def _responsive_releases(group: RaftGroup) -> list[Release]:
+def _responsive_releases(group: RaftGroup) -> list[SoftwareRelease]:
     """Return the releases of the leader and of the members that it has heard from recently."""
     responsive = group.membership.members.keys() - group.silent_peers(election_timeouts=1)
     return [release for node, release in group.releases.items() if node in responsive]

@@ -38,7 +38,7 @@ ABANDONED_SUFFIX: Final = ".abandoned"
 CHANGE_SECONDS: Final = 10.0
 
 
-class Entry(Struct, frozen=True):
+class CatalogEntry(Struct, frozen=True):
     name: str
     id: str
     """The ID of the database's Raft group, in hexadecimal."""
@@ -50,17 +50,17 @@ class Entry(Struct, frozen=True):
 class Catalog(Struct, frozen=True):
     """The databases other than `main`. Methods raise CallRejected if a request is invalid."""
 
-    entries: dict[str, Entry] = {}
+    entries: dict[str, CatalogEntry] = {}
     """The databases by ID."""
     dropped: tuple[str, ...] = ()
     abandoned: tuple[str, ...] = ()
     """The IDs of the databases that were removed before they became ready."""
 
-    def find(self, name: str) -> Entry | None:
+    def find(self, name: str) -> CatalogEntry | None:
         """Return the ready database with this name, or None."""
         return next((e for e in self.entries.values() if e.name == name and e.is_ready), None)
 
-    def require(self, name: str) -> Entry:
+    def require(self, name: str) -> CatalogEntry:
         """Return the ready database with this name."""
         _check_name(name)
         if (entry := self.find(name)) is None:
@@ -77,14 +77,16 @@ class Catalog(Struct, frozen=True):
             raise CallRejected(f"too many databases (maximum {MAX_DATABASES}); drop one first")
         taken = {entry.slot for entry in self.entries.values()}
         slot = next(slot for slot in count(1) if slot not in taken)
-        return replace(self, entries=self.entries | {database_id: Entry(name, database_id, slot)})
+        return replace(
+            self, entries=self.entries | {database_id: CatalogEntry(name, database_id, slot)}
+        )
 
     def mark_ready(self, database_id: str) -> Catalog:
         if (entry := self.entries.get(database_id)) is None:
             raise CallRejected("the database was not created, because the leader has changed")
         return replace(self, entries=self.entries | {database_id: replace(entry, is_ready=True)})
 
-    def drop(self, entry: Entry) -> Catalog:
+    def drop(self, entry: CatalogEntry) -> Catalog:
         """Drop or abandon a database, unless its entry has changed since the caller read it."""
         if self.entries.get(entry.id) != entry:
             return self

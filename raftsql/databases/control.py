@@ -1,7 +1,7 @@
 """The messages between a host and one of its children.
 
-A child reads `Start` from its standard input. All other messages use a socket pair. If that socket
-closes, the other process has exited.
+A child reads `StartChild` from its standard input. All other messages use a socket pair. If that
+socket closes, the other process has exited.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from msgspec import Struct, msgpack
 from raftsql.api.status import DatabaseSummary, NodeStatus
 from raftsql.auth.authenticator import CallRejected
 from raftsql.backup.backups import Backups
-from raftsql.databases.catalog import Entry
+from raftsql.databases.catalog import CatalogEntry
 from raftsql.databases.plan import Plan
 from raftsql.raft.messages import NodeId
 from raftsql.server.settings import ServeSettings
@@ -45,8 +45,8 @@ class Founding(Struct, frozen=True):
     """A copy of another database's file, which the new database starts from."""
 
 
-class Start(Struct, frozen=True):
-    entry: Entry
+class StartChild(Struct, frozen=True):
+    entry: CatalogEntry
     host: NodeId
     settings: ServeSettings
     state: HostState
@@ -71,18 +71,18 @@ class Metrics(Struct, tag=True, frozen=True):
     """Return the metrics in Prometheus's text format, with the `database` label."""
 
 
-class Request(Struct, tag=True, frozen=True):
+class ControlRequest(Struct, tag=True, frozen=True):
     number: int
     work: Copy | Metrics
 
 
-class Response(Struct, tag=True, frozen=True):
+class ControlResponse(Struct, tag=True, frozen=True):
     number: int
     result: str = ""
     error: str = ""
 
 
-class Report(Struct, tag=True, frozen=True):
+class ChildReport(Struct, tag=True, frozen=True):
     """A child's state. Regular reports also show that the child's event loop is running."""
 
     summary: DatabaseSummary

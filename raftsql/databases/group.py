@@ -20,7 +20,7 @@ import apsw
 
 from raftsql.cluster.bootstrap import Bootstrap, JoinError
 from raftsql.cluster.peers import Peers
-from raftsql.databases.control import HostState, Start
+from raftsql.databases.control import HostState, StartChild
 from raftsql.databases.plan import (
     Balancer,
     Plan,
@@ -64,7 +64,7 @@ PREEMPTION: Final = Preemption(2.0, "permissions are being changed")
 class Main:
     """A child's access to the database `main`."""
 
-    def __init__(self, start: Start, dialer: Dialer) -> None:
+    def __init__(self, start: StartChild, dialer: Dialer) -> None:
         self.state: HostState = start.state
         self._host = start.host
         self._address = start.settings.advertise
@@ -90,7 +90,7 @@ class Main:
 class GroupBootstrap(Bootstrap):
     """Founds the group if the host says so. Otherwise an empty directory always waits to join."""
 
-    def __init__(self, start: Start, main: Main, dialer: Dialer) -> None:
+    def __init__(self, start: StartChild, main: Main, dialer: Dialer) -> None:
         super().__init__(start.settings, Files(), fingerprint(), dialer)
         self.me = replace(self.me, identity=identity_for(start.host, self.me.identity))
         self._start = start

@@ -28,7 +28,7 @@ from raftsql.auth.authenticator import (
     as_token,
 )
 from raftsql.net.dialer import Metadata, bearer
-from raftsql.net.listener import Connection
+from raftsql.net.listener import AcceptedConnection
 from raftsql.net.messages import role_name
 from raftsql.sql.access import Role
 from raftsql_common import routing
@@ -90,12 +90,12 @@ UNAUDITED_METHODS: Final = frozenset(
 """The administrative methods that are not audited, because they are called frequently and change
 nothing."""
 
-CALL: ContextVar[Call] = ContextVar("raftsql_call")
+CALL: ContextVar[GrpcCall] = ContextVar("raftsql_call")
 """The call that the current task is serving."""
 
 
-class Call:
-    """One call of a gRPC method. As a context manager, a `Call` sets `CALL` and writes the audit
+class GrpcCall:
+    """One call of a gRPC method. As a context manager, it sets `CALL` and writes the audit
     record.
 
     The console also creates calls, in process, on behalf of the user of a browser session.
@@ -105,7 +105,7 @@ class Call:
         self,
         authenticator: Authenticator,
         method: str,
-        connection: Connection,
+        connection: AcceptedConnection,
         caller: Caller | None = None,
     ) -> None:
         self.method = method

@@ -23,7 +23,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftsql.limits.quota import HTTP_BYTES, Quota
-from raftsql.net.listener import Connection
+from raftsql.net.listener import AcceptedConnection
 from raftsql.util.time_slices import TimeSlices
 
 log = logging.getLogger("raftsql.net")
@@ -118,7 +118,7 @@ class HttpConnection(asyncio.Protocol):
 
     def __init__(
         self,
-        accepted: Connection,
+        accepted: AcceptedConnection,
         create_http: Callable[[dict[str, Any]], asyncio.Protocol],
         slices: TimeSlices,
         idle_seconds: float,

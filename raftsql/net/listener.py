@@ -9,7 +9,7 @@ separate port. Otherwise they use the clients' port, where the server name in th
 handshake distinguishes them from clients.
 
 A connection is limited by the node's `GuestBudget` until its protocol calls
-`Connection.mark_authenticated`.
+`AcceptedConnection.mark_authenticated`.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ TlsSource = Callable[[], ssl.SSLContext]
 """A callback that returns the current TLS context. The callback runs for each connection, because
 certificates can be rotated."""
 
-ProtocolFactory = Callable[["Connection"], asyncio.Protocol]
+ProtocolFactory = Callable[["AcceptedConnection"], asyncio.Protocol]
 
-ProtocolChooser = Callable[["Connection", bytes], asyncio.Protocol | None]
+ProtocolChooser = Callable[["AcceptedConnection", bytes], asyncio.Protocol | None]
 """A callback that returns the protocol for a connection that begins with the given bytes, or None
 if it needs more bytes."""
 
@@ -87,7 +87,7 @@ class PortKind(Enum):
     """The port accepts nodes with mutual TLS."""
 
 
-class Connection:
+class AcceptedConnection:
     """The properties of an accepted connection that its protocol needs."""
 
     def __init__(
@@ -147,7 +147,7 @@ class Connection:
 def frames_or_grpc(*, frames: ProtocolFactory, grpc: ProtocolFactory) -> ProtocolChooser:
     """Return a chooser that passes HTTP/2 to `grpc`, and any other connection to `frames`."""
 
-    def choose(connection: Connection, received: bytes) -> asyncio.Protocol | None:
+    def choose(connection: AcceptedConnection, received: bytes) -> asyncio.Protocol | None:
         if len(received) < len(HTTP2_PREFACE):
             return None
         return (grpc if received.startswith(HTTP2_PREFACE) else frames)(connection)
@@ -236,7 +236,7 @@ class Listener:
             accepted.close()
             return
         guest = Guest(self._budget, accepted, self)
-        connection = Connection(_peer_name(address), is_local=is_local, guest=guest)
+        connection = AcceptedConnection(_peer_name(address), is_local=is_local, guest=guest)
         choose = partial(self._choose_first_layer, connection, kind, tls)
         guest.set_protocol(_Sniffer(choose, guest.set_protocol))
         self._budget.add(guest, (self, kind, network_of(connection.peer)))
@@ -258,7 +258,7 @@ class Listener:
     # Choosing the protocol.
 
     def _choose_first_layer(
-        self, connection: Connection, kind: PortKind, tls: TlsSource | None, received: bytes
+        self, connection: AcceptedConnection, kind: PortKind, tls: TlsSource | None, received: bytes
     ) -> asyncio.Protocol | None:
         """Return a connection's TLS layer or protocol, or None if more bytes are needed."""
         if self.route is not None and CONNECT.startswith(received[: len(CONNECT)]):
@@ -274,7 +274,7 @@ class Listener:
         layer.set_protocol(_Sniffer(partial(self._choose, connection), layer.set_protocol))
         return layer
 
-    def _log_failed_handshake(self, connection: Connection, error: ssl.SSLError) -> None:
+    def _log_failed_handshake(self, connection: AcceptedConnection, error: ssl.SSLError) -> None:
         if isinstance(error, ssl.SSLCertVerificationError):
             self._warn("rejected the certificate of %s: %s", connection.peer, error.verify_message)
         else:

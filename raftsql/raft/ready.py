@@ -148,7 +148,7 @@ class PeerStatus(NamedTuple):
         return self.impairment is Impairment.STUCK
 
 
-class Status(Struct, frozen=True):
+class RaftStatus(Struct, frozen=True):
     """A copy of a node's Raft state, for monitoring and tests."""
 
     node: NodeId

@@ -43,7 +43,7 @@ def describe_impairment(impairment: Impairment) -> str:
     return _DESCRIPTIONS[impairment]
 
 
-class Condition:
+class Limitations:
     """The current limitations of a replica. Each change is reported to the Raft core."""
 
     def __init__(self, node: ReportInputs) -> None:

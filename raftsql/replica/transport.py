@@ -44,7 +44,7 @@ class PeerFiles(Protocol):
         """Return how far a node is with a VACUUM, or None if the node is unreachable."""
 
 
-class Release(NamedTuple):
+class SoftwareRelease(NamedTuple):
     """The software that a node runs."""
 
     version: str
@@ -55,7 +55,7 @@ class Release(NamedTuple):
 class Transport(Protocol):
     """The connections to the other nodes. The replica does not use them before it is started."""
 
-    releases: dict[NodeId, Release]
+    releases: dict[NodeId, SoftwareRelease]
     """The release of each node, including this one. A peer's entry is from its last handshake."""
 
     @property

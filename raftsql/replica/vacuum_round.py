@@ -45,14 +45,14 @@ SUCCESSOR_WAIT_MS: Final = 10_000
 _SILENT: Final = skipped("is not responding")
 
 
-class Start(NamedTuple):
+class StartPeer(NamedTuple):
     """Tell a peer to start, and ask again after a pause."""
 
     node: NodeId
     ms: int = MIN_PAUSE_MS
 
 
-class Wait(NamedTuple):
+class AskAgain(NamedTuple):
     """Ask again after a pause."""
 
     ms: int
@@ -98,7 +98,7 @@ class VacuumRound:
 
     def next(
         self, responses: Mapping[NodeId, VacuumStatus | None], now_ms: int
-    ) -> Start | Wait | Finish:
+    ) -> StartPeer | AskAgain | Finish:
         """Return the next step. A response is None if the call has failed."""
         replica = self._replica
         node = self._node
@@ -112,7 +112,7 @@ class VacuumRound:
         if is_informed and (step := self._decide(self._statuses(responses), now_ms)) is not None:
             return step
         self._pause_ms = min(MAX_PAUSE_MS, round(1.2 * self._pause_ms))
-        return Wait(self._pause_ms)
+        return AskAgain(self._pause_ms)
 
     @property
     def _must_wait(self) -> bool:
@@ -130,7 +130,9 @@ class VacuumRound:
         statuses[self._node.id] = self._own_outcome or own
         return statuses
 
-    def _decide(self, statuses: dict[NodeId, VacuumStatus], now_ms: int) -> Start | Finish | None:
+    def _decide(
+        self, statuses: dict[NodeId, VacuumStatus], now_ms: int
+    ) -> StartPeer | Finish | None:
         me = self._node.id
         pending = [n for n, status in statuses.items() if status.state is VacuumState.PENDING]
         if statuses.get(self._started) is _SILENT:
@@ -153,7 +155,7 @@ class VacuumRound:
             self._started = pending[0]
             self.progress = f"node {self._started} {RUNNING.reason}"
             if self._started != me:
-                return Start(self._started)
+                return StartPeer(self._started)
             self._replica.vacuum.respond(self.index, self.term, start=True)
         return None
 

@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 
 from raftsql.api.status import NodeStatus
 from raftsql.raft.ready import RoleName
-from raftsql.session.metrics import Kind, Outcome, RequestMetrics
+from raftsql.session.metrics import RequestKind, RequestMetrics, RequestOutcome
 from raftsql.util.histogram import Histogram
 
 COUNTER: Final = CounterMetricFamily
@@ -333,8 +333,8 @@ def _request_values(request_metrics: RequestMetrics) -> dict[str, Any]:
     return {
         "statement_duration_seconds": {
             (kind.name.lower(), outcome.name.lower()): request_metrics.cells[kind][outcome]
-            for kind in Kind
-            for outcome in Outcome
+            for kind in RequestKind
+            for outcome in RequestOutcome
             if request_metrics.cells[kind][outcome].count
         },
         "statements_rejected": request_metrics.rejected,

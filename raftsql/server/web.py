@@ -22,7 +22,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftsql.auth.tls import HTTP1
 from raftsql.net.http_connections import HttpConnection, track_requests
-from raftsql.net.listener import Connection, Listener, PortKind
+from raftsql.net.listener import AcceptedConnection, Listener, PortKind
 from raftsql.server.node import NodeServer, client_certificates
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class HttpServer:
         self._listener = Listener(node.budget, self._accept)
         self._listener.bind(address, PortKind.CLIENTS, tls)
 
-    def _accept(self, accepted: Connection, _: bytes) -> HttpConnection:
+    def _accept(self, accepted: AcceptedConnection, _: bytes) -> HttpConnection:
         connection = HttpConnection(accepted, self._create_http, self._slices, KEEP_ALIVE_SECONDS)
         self._connections.add(connection)
         return connection

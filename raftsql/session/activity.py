@@ -15,9 +15,9 @@ from typing import Final
 from msgspec import Struct
 
 from raftsql.replica.database import (
-    ClientTransaction,
     Database,
     Read,
+    ScheduledTransaction,
     TransactionRequest,
     Write,
     WriteLockHolder,
@@ -37,7 +37,7 @@ MIN_IDLE_SECONDS: Final = 0.1
 round trips of a transaction."""
 
 
-class Kind(StrEnum):
+class ActivityKind(StrEnum):
     """See `ActivityKind` in admin.proto."""
 
     STATEMENT = "statement"
@@ -45,7 +45,7 @@ class Kind(StrEnum):
     RESULT = "result"
 
 
-class State(StrEnum):
+class ActivityState(StrEnum):
     """What an activity is doing. See `ActivityState` in admin.proto."""
 
     RUNNING = "running"
@@ -66,11 +66,11 @@ class Activity(Struct):
     """A running statement, an open transaction, or a partly fetched result."""
 
     id: int
-    kind: Kind
-    state: State
+    kind: ActivityKind
+    state: ActivityState
     seconds: float
     stream: ClientStream
-    work: Read | Write | TransactionRequest | ClientTransaction | OpenResult
+    work: Read | Write | TransactionRequest | ScheduledTransaction | OpenResult
 
     @property
     def sql(self) -> str:
@@ -78,7 +78,7 @@ class Activity(Struct):
         work = self.work
         if isinstance(work, OpenResult):
             return work.sql
-        return _latest_statement(work) if isinstance(work, ClientTransaction) else sql_of(work)
+        return _latest_statement(work) if isinstance(work, ScheduledTransaction) else sql_of(work)
 
 
 class BlockedWrites(Struct):
@@ -110,22 +110,32 @@ class ActivityMonitor:
         for stream in self._streams:
             for transaction in stream.transactions.open:
                 number = activity_id(transaction, transaction.began_ms)
-                state = State.LOCKING if holder and holder.transaction == number else State.OPEN
+                state = (
+                    ActivityState.LOCKING
+                    if holder and holder.transaction == number
+                    else ActivityState.OPEN
+                )
                 seconds = (now_ms - transaction.began_ms) / 1000
-                yield Activity(number, Kind.TRANSACTION, state, seconds, stream, transaction)
+                yield Activity(
+                    number, ActivityKind.TRANSACTION, state, seconds, stream, transaction
+                )
             for request, arrived in stream.requests.running():
                 number = activity_id(request, arrived)
                 state = _state_of(request)
-                yield Activity(number, Kind.STATEMENT, state, now - arrived, stream, request)
+                yield Activity(
+                    number, ActivityKind.STATEMENT, state, now - arrived, stream, request
+                )
             for key, cursor in stream.cursors.local():
                 number = activity_id(cursor, cursor.opened_at)
                 seconds = now - cursor.opened_at
                 result = OpenResult(key, cursor.sql)
-                yield Activity(number, Kind.RESULT, State.OPEN, seconds, stream, result)
+                yield Activity(
+                    number, ActivityKind.RESULT, ActivityState.OPEN, seconds, stream, result
+                )
 
     def cancel(self, activity: Activity) -> None:
         """Roll back a transaction, close a result, or interrupt a statement as its client would."""
-        if isinstance(activity.work, ClientTransaction):
+        if isinstance(activity.work, ScheduledTransaction):
             reason = "the transaction was rolled back by an administrator"
             activity.work.revoke(ErrorCode.TRANSACTION_ABORTED, reason)
         elif isinstance(activity.work, OpenResult):
@@ -146,7 +156,7 @@ class ActivityMonitor:
             for request, arrived in stream.requests.running():
                 if now - arrived < BLOCKED_SECONDS:
                     break
-                if _state_of(request) is State.WAITING:
+                if _state_of(request) is ActivityState.WAITING:
                     longest = max(longest, now - arrived)
                     break
         # A request can also wait for an earlier request of its own transaction.
@@ -187,11 +197,15 @@ class ActivityMonitor:
         )  # fmt: skip
 
 
-def _latest_statement(transaction: ClientTransaction) -> str:
+def _latest_statement(transaction: ScheduledTransaction) -> str:
     return transaction.statement or "BEGIN"
 
 
-def _state_of(request: Read | Write | TransactionRequest) -> State:
+def _state_of(request: Read | Write | TransactionRequest) -> ActivityState:
     if isinstance(request, Write) and request.term:
-        return State.COMMITTING
-    return State.RUNNING if isinstance(request, Read) or request.started_ms else State.WAITING
+        return ActivityState.COMMITTING
+    return (
+        ActivityState.RUNNING
+        if isinstance(request, Read) or request.started_ms
+        else ActivityState.WAITING
+    )

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from raftsql.sql import classify, tree
 from raftsql.sql.admission import (
-    InvalidValue,
+    RejectedValue,
     StatementCache,
     StatementInfo,
     check_length,
@@ -23,7 +23,7 @@ from raftsql.sql.admission import (
     check_script,
     check_statement,
 )
-from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind
+from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, StatementKind
 from raftsql.sql.commands import (
     MAX_STATEMENTS,
     SETTINGS_MASK,
@@ -76,7 +76,7 @@ class Admission:
     def __init__(self, cache: StatementCache) -> None:
         self.cache = cache
         self._caches = {
-            mode: cache if mode is cache.mode else StatementCache(mode) for mode in Mode
+            mode: cache if mode is cache.mode else StatementCache(mode) for mode in DeterminismMode
         }
         self._loader: Thread | None = None
         self.is_ready = False
@@ -96,7 +96,7 @@ class Admission:
         with_descriptor(tree.load)
         self.is_ready = True
 
-    def examine(self, sql: str, mode: Mode) -> StatementInfo:
+    def examine(self, sql: str, mode: DeterminismMode) -> StatementInfo:
         """Return the validation result for a statement in the given mode. Raises InvalidValue."""
         return self._caches[mode].get(sql)
 
@@ -107,7 +107,7 @@ class Admission:
         the request is malformed or too large.
         """
         if len(run.body) > MAX_BODY_BYTES:
-            raise InvalidValue(
+            raise RejectedValue(
                 f"request too large: {len(run.body)} bytes (maximum {MAX_BODY_BYTES}); split the "
                 "rows into several requests"
             )
@@ -140,7 +140,7 @@ class Admission:
         elif run.work == Work.SCRIPT:
             return self._script(check_script(run.body))
         else:
-            raise InvalidValue(
+            raise RejectedValue(
                 f"unknown request type: {run.work}; the node may be older than the client"
             )
         if info.kind is StatementKind.REJECTED:
@@ -157,7 +157,7 @@ class Admission:
         for source in script:
             for number, part in enumerate(split(source.sql)):
                 if number and source.parameters:  # Each statement would need a copy of them.
-                    raise InvalidValue(
+                    raise RejectedValue(
                         "SQL with parameters contains several statements; send each statement"
                         " with its own parameters"
                     )
@@ -177,7 +177,7 @@ class Admission:
                     kind = StatementKind.DDL
                 statements.append(Statement(info.trimmed or part.text, source.parameters))
                 if len(statements) > MAX_STATEMENTS:
-                    raise InvalidValue(
+                    raise RejectedValue(
                         f"too many statements in script (maximum {MAX_STATEMENTS}); split it into "
                         "several scripts"
                     )

@@ -25,7 +25,7 @@ from raftsql.replica.database import (
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.forwarding import Forwardable
 from raftsql.session.identity import StreamIdentity
-from raftsql.session.metrics import READ, WRITE, Kind
+from raftsql.session.metrics import READ, WRITE, RequestKind
 from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.session.vacuum import VacuumResponder
 from raftsql.sql.classify import FixedSetting, StatementKind
@@ -37,7 +37,7 @@ from raftsql.sql.commands import (
     ErrorCode,
     ExecuteMany,
     Failed,
-    OpenWriteSession,
+    OpenSessionBody,
     Settings,
     Statement,
     Work,
@@ -201,11 +201,11 @@ class Autocommit:
             return
         write = Write(
             kind=CommandKind.OPEN_SESSION,
-            body=encode(OpenWriteSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
+            body=encode(OpenSessionBody(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
             reply=Responder(requests, frame.id),
             deadline_ms=requests.deadline_ms(frame.timeout_ms),
         )
-        requests.track(frame.id, write, Kind.SESSION)
+        requests.track(frame.id, write, RequestKind.SESSION)
         self._database.write(write)
 
     def close_session(self, frame: frames.CloseWriteSession) -> None:

@@ -13,7 +13,7 @@ from raftsql.auth.authenticator import Authenticator, AuthError, Caller
 from raftsql.replica.database import Database, RequestError
 from raftsql.session.forwarding import Forwardable
 from raftsql.sql.access import Access, Role
-from raftsql.sql.admission import InvalidValue
+from raftsql.sql.admission import RejectedValue
 from raftsql.sql.commands import ErrorCode, Settings, of_user
 from raftsql_common import frames
 
@@ -58,7 +58,7 @@ class StreamIdentity:
         try:
             return self._authenticator.number_of(self.caller, frame.user)
         except AuthError as denied:
-            raise InvalidValue(str(denied)) from None
+            raise RejectedValue(str(denied)) from None
 
     def with_user(self, settings: Settings, frame: _UserFrame) -> Settings:
         """Return `settings` with the request's user number added."""

@@ -25,11 +25,11 @@ from raftsql_common.frames import ServerFrame
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.failover.retries import ClusterState
+from raftsql_driver.failover.retries import ClusterView
 from raftsql_driver.failover.session import Routes
-from raftsql_driver.network.protocol import Credentials
+from raftsql_driver.network.protocol import SharedCredentials
 from raftsql_driver.network.race import Race
-from raftsql_driver.network.transport_async import AsyncCluster, AsyncStream, Attempt
+from raftsql_driver.network.transport_async import AsyncAttempt, AsyncCluster, AsyncStream
 
 log = logging.getLogger("raftsql.session")
 
@@ -175,14 +175,16 @@ class LoopbackCluster(AsyncCluster):
             replay_transactions=False,  # The transcripts would take up the node's memory.
         )
         super().__init__(address, asyncio.get_running_loop())
-        self.state = ClusterState(_OneNode([NODE]), time.monotonic)
+        self.state = ClusterView(_OneNode([NODE]), time.monotonic)
         self._service = service
         self._caller = caller
 
     def connection(self) -> AsyncConnection:
         return AsyncConnection(self.address, self)
 
-    async def _open_stream(self, race: Race[Attempt], credentials: Credentials) -> AsyncStream:
+    async def _open_stream(
+        self, race: Race[AsyncAttempt], credentials: SharedCredentials
+    ) -> AsyncStream:
         try:
             self._service.authenticator.user_of(self._caller)
             return LoopbackStream(self._service, self._caller, self.address.application_name)

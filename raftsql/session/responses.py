@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from raftsql.limits.quota import REQUEST_BYTES, Quota
-from raftsql.session.metrics import Outcome
+from raftsql.session.metrics import RequestOutcome
 from raftsql.sql.commands import size_of_columns
 from raftsql_common import frames
 
@@ -158,15 +158,15 @@ def _next_batch(sizes: list[int]) -> tuple[int, int]:
     return len(sizes), size
 
 
-def outcome_of(frame: frames.ServerFrame) -> Outcome:
+def outcome_of(frame: frames.ServerFrame) -> RequestOutcome:
     """Return the outcome that a response frame reports."""
     match frame:
         case frames.ErrorResponse():
-            return Outcome.REJECTED
+            return RequestOutcome.REJECTED
         case frames.Result() if memoryview(frame.payload)[1] == FAILED_TAG:
-            return Outcome.FAILED
+            return RequestOutcome.FAILED
         case _:
-            return Outcome.DONE
+            return RequestOutcome.DONE
 
 
 def size_of(frame: frames.ServerFrame) -> int:

@@ -11,7 +11,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, Status, StatusCode
 
 from raftsql.replica.database import RequestStage
-from raftsql.session.metrics import Kind, Outcome
+from raftsql.session.metrics import RequestKind, RequestOutcome
 from raftsql_common.traces import format_header, parse_header
 
 LIBRARY: Final = "raftsql"
@@ -22,8 +22,9 @@ _WRITING: Final = {
     None: "apply",
 }
 _READING: Final = {RequestStage.GRANTED: "read index", RequestStage.RUNS: "wait", None: "query"}
-_PARTS: Final[dict[Kind, dict[RequestStage | None, str]]] = {
-    Kind.WRITE: _WRITING, Kind.COMMIT: _WRITING, Kind.READ: _READING, Kind.STEP: _READING,
+_PARTS: Final[dict[RequestKind, dict[RequestStage | None, str]]] = {
+    RequestKind.WRITE: _WRITING, RequestKind.COMMIT: _WRITING, RequestKind.READ: _READING,
+    RequestKind.STEP: _READING,
 }  # fmt: skip
 """The child span names for each kind of request. Each name is keyed by the stage at which the span
 ends, or by None if the span ends with the request."""
@@ -34,7 +35,7 @@ class Tracing:
         self._tracer = provider.get_tracer(LIBRARY, version)
         self._node = node
 
-    def start_span(self, header: str, kind: Kind, arrived: float) -> RequestSpan | None:
+    def start_span(self, header: str, kind: RequestKind, arrived: float) -> RequestSpan | None:
         """Start a span for a request that arrived at `arrived`, a `perf_counter` value. Return None
         if the trace context is invalid or not sampled."""
         parent = _parent_of(header)
@@ -57,7 +58,9 @@ class RequestSpan:
 
     __slots__ = ("_began_ns", "_index", "_kind", "_reached", "_since_ns", "_span", "_tracer")
 
-    def __init__(self, tracer: trace.Tracer, span: trace.Span, kind: Kind, began_ns: int) -> None:
+    def __init__(
+        self, tracer: trace.Tracer, span: trace.Span, kind: RequestKind, began_ns: int
+    ) -> None:
         self._tracer = tracer
         self._span = span
         self._kind = kind
@@ -87,17 +90,19 @@ class RequestSpan:
         """The trace ID in hexadecimal."""
         return f"{self._span.get_span_context().trace_id:032x}"
 
-    def end(self, outcome: Outcome | None) -> None:
+    def end(self, outcome: RequestOutcome | None) -> None:
         """End the span. An outcome of None means that the client disconnected."""
         ended_ns = self._now_ns()
         if self._span.is_recording():
-            if self._reached or outcome is Outcome.DONE:  # Otherwise it was rejected immediately.
+            if (
+                self._reached or outcome is RequestOutcome.DONE
+            ):  # Otherwise it was rejected immediately.
                 self._record_parts(ended_ns)
             label = "canceled" if outcome is None else outcome.name.lower()
             self._span.set_attribute("raftsql.outcome", label)
             if self._index:
                 self._span.set_attribute("raftsql.log_index", self._index)
-            if outcome is Outcome.FAILED:
+            if outcome is RequestOutcome.FAILED:
                 self._span.set_status(Status(StatusCode.ERROR))
         self._span.end(ended_ns)
 

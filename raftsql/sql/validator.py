@@ -35,12 +35,12 @@ from raftsql.sql.allowlist import (
     table_rejection,
 )
 from raftsql.sql.classify import (
-    Call,
     Classification,
+    DeterminismMode,
     Deterministic,
-    Mode,
     Pinned,
     StatementKind,
+    VolatileCall,
     classify,
     default_tokens,
     reject,
@@ -95,7 +95,7 @@ _STRICT_UNPARSED: Final = Explanation(
 )
 
 
-def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pinned]:
+def validate(text: str, mode: DeterminismMode) -> tuple[Classification, Deterministic | Pinned]:
     """Classify and validate one statement.
 
     Raises:
@@ -135,20 +135,20 @@ def _validate_query(tokens: list[Token]) -> Deterministic | Pinned:
     return _result(tokens, _pinned_calls(tokens, outline))
 
 
-def _validate_write(tokens: list[Token], mode: Mode) -> Deterministic | Pinned:
+def _validate_write(tokens: list[Token], mode: DeterminismMode) -> Deterministic | Pinned:
     # The engine checks views and triggers, because ALTER TABLE can rewrite them.
     is_stored = word(tokens, 0) == "CREATE" and word(tokens, 1) != "TABLE"
     if not is_stored and (found := find_dependency(tokens)):
         reject(tokens, found.token, found.subject, found.explanation)
     outline = outline_of(tokens)
     if outline is None:
-        if mode is Mode.STRICT:
+        if mode is DeterminismMode.STRICT:
             _check_strict_unparsed(tokens)
         return _result(tokens, _possible_calls(tokens, PINNED_FUNCTIONS))
     _check_names(tokens, outline, in_write=True)
     _check_page_numbers(tokens, outline)
     pinned = _pinned_calls(tokens, outline)
-    if mode is Mode.STRICT:
+    if mode is DeterminismMode.STRICT:
         if pinned:
             reject(tokens, pinned[0], _call_name(tokens[pinned[0]]), _STRICT_PINNED)
         _check_order(tokens, outline)
@@ -156,7 +156,7 @@ def _validate_write(tokens: list[Token], mode: Mode) -> Deterministic | Pinned:
 
 
 def _result(tokens: list[Token], pinned: list[int]) -> Deterministic | Pinned:
-    calls = tuple(Call(tokens[index].key, tokens[index].start) for index in pinned)
+    calls = tuple(VolatileCall(tokens[index].key, tokens[index].start) for index in pinned)
     return Pinned(calls) if calls else _DETERMINISTIC
 
 

@@ -30,8 +30,8 @@ from raftsql.storage.segment import (
     PREAMBLE_BYTES,
     RECORD,
     ZEROS,
-    Batch,
-    Segment,
+    JournalBatch,
+    JournalSegment,
     aligned,
     body_is_valid,
     decode_header,
@@ -51,7 +51,7 @@ _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 class ScannedSegment(msgspec.Struct):
     """The result of scanning a segment up to its last valid batch."""
 
-    segment: Segment
+    segment: JournalSegment
     size: int
     data: bytes
     """The file's contents, without most of the trailing zeros."""
@@ -61,7 +61,7 @@ class ScannedSegment(msgspec.Struct):
 class Recovered(msgspec.Struct):
     """The recovered segments in order, the scan of the last segment, and the files to delete."""
 
-    segments: list[Segment]
+    segments: list[JournalSegment]
     active: ScannedSegment | None
     leftovers: list[Path]
 
@@ -115,7 +115,7 @@ def scan(files: Files, path: Path, number: int) -> ScannedSegment:
     """Read a segment's batches, stopping at the first batch that is invalid or out of sequence."""
     file = files.open(path)
     size, data = file.size(), _read_without_padding(file)
-    segment, offset, last = Segment(path, number), PREAMBLE_BYTES, 0
+    segment, offset, last = JournalSegment(path, number), PREAMBLE_BYTES, 0
     while (batch := decode_header(data, number, offset)) is not None:
         if last and batch.number != segment.last_batch + 1:
             break
@@ -142,7 +142,7 @@ def _read_without_padding(file: File) -> bytes:
     return file.read(0, end)
 
 
-def _full_segment(files: Files, path: Path, number: int) -> Segment:
+def _full_segment(files: Files, path: Path, number: int) -> JournalSegment:
     """Load a full segment from its index file.
 
     If the index is invalid, scan the segment instead.
@@ -164,7 +164,7 @@ def _full_segment(files: Files, path: Path, number: int) -> Segment:
     return scanned.segment
 
 
-def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
+def _locate_records(batch: JournalBatch, data: bytes) -> tuple[list[int], list[Position]]:
     """Return the offset of each record in `batch`, and the position at which each term starts."""
     offsets: list[int] = []
     runs: list[Position] = []
@@ -217,7 +217,7 @@ def _has_later_batch(scanned: ScannedSegment, offset: int, expected: int) -> boo
     return False
 
 
-def _body_is_torn(data: bytes, batch: Batch) -> bool:
+def _body_is_torn(data: bytes, batch: JournalBatch) -> bool:
     """Return whether the batch has a sector of zeros, or its end was never written."""
     if len(data) < batch.end or data[batch.end - 1] == 0:
         return True
@@ -230,7 +230,7 @@ def _body_is_torn(data: bytes, batch: Batch) -> bool:
     return False
 
 
-def _check_continuity(segments: list[Segment]) -> None:
+def _check_continuity(segments: list[JournalSegment]) -> None:
     """Raise `CorruptJournal` unless the segments form a log with no gaps after its base."""
     for count, (earlier, later) in enumerate(pairwise(segments), 1):
         if later.first_batch != earlier.last_batch + 1:

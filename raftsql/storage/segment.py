@@ -70,7 +70,7 @@ KINDS = tuple(EntryKind)
 """Entry kinds by number. Indexing this tuple is ten times faster than `EntryKind(number)`."""
 
 
-class Batch(Struct):
+class JournalBatch(Struct):
     """A batch header, with its offset in the segment."""
 
     number: int
@@ -122,7 +122,7 @@ def encode_body(entries: Sequence[Entry], first_index: int) -> bytes:
     return b"".join(parts)
 
 
-def encode_header(batch: Batch, segment: int) -> bytes:
+def encode_header(batch: JournalBatch, segment: int) -> bytes:
     """Encode a header, with a checksum that also covers its segment number and offset."""
     data = HEADER.pack(
         MAGIC,
@@ -144,7 +144,7 @@ def encode_header(batch: Batch, segment: int) -> bytes:
     return _LEAD.pack(MAGIC, _header_crc(data, segment, batch.offset)) + data[_LEAD.size :]
 
 
-def decode_header(data: bytes, segment: int, offset: int) -> Batch | None:
+def decode_header(data: bytes, segment: int, offset: int) -> JournalBatch | None:
     """Decode the header at `offset` in a segment's contents. Return None if it is invalid."""
     raw = data[offset : offset + HEADER.size]
     if len(raw) < HEADER.size:
@@ -155,12 +155,12 @@ def decode_header(data: bytes, segment: int, offset: int) -> Batch | None:
     term, vote, base_index, base_term, prev_index, prev_term, first_term, last_term = log
     state = HardState(term, vote)
     base, prev = Position(base_index, base_term), Position(prev_index, prev_term)
-    return Batch(
+    return JournalBatch(
         number, state, base, prev, count, first_term, last_term, body_bytes, body_crc, offset
     )
 
 
-def body_is_valid(batch: Batch, data: bytes) -> bool:
+def body_is_valid(batch: JournalBatch, data: bytes) -> bool:
     """Return whether the batch's body is intact. `data` starts at the batch's header."""
     body = data[HEADER.size : HEADER.size + batch.body_bytes]
     return (
@@ -208,7 +208,7 @@ def encode_preamble(number: int) -> bytes:
     return data + struct.pack("<I", crc32c(data))
 
 
-class Segment(Struct, eq=False):
+class JournalSegment(Struct, eq=False):
     """The in-memory index of one segment file."""
 
     path: Path
@@ -248,7 +248,7 @@ class Segment(Struct, eq=False):
         self.records = start, offsets[: max(0, last_index + 1 - start)]
         self.runs = [run for run in self.runs if run.index <= last_index]
 
-    def admit(self, batch: Batch, offsets: Iterable[int], runs: Sequence[Position]) -> None:
+    def admit(self, batch: JournalBatch, offsets: Iterable[int], runs: Sequence[Position]) -> None:
         """Add a durable batch to the index.
 
         `offsets` gives the file offset of each record, and `runs` gives the position at which each
@@ -291,7 +291,7 @@ def runs_of(entries: Sequence[Entry]) -> list[Position]:
     return runs
 
 
-def encode_index(segment: Segment) -> bytes:
+def encode_index(segment: JournalSegment) -> bytes:
     """Encode the segment's in-memory index as the contents of an index file."""
     assert segment.cut is not None, "an empty segment has no index"
     start, offsets = segment.records
@@ -312,7 +312,7 @@ def encode_index(segment: Segment) -> bytes:
     return _INDEX_NAME + crc32c(body).to_bytes(4) + body
 
 
-def decode_index(data: bytes, path: Path, number: int) -> Segment | None:
+def decode_index(data: bytes, path: Path, number: int) -> JournalSegment | None:
     """Decode an index file. Return None if it is corrupted or belongs to another segment."""
     body = data[len(_INDEX_NAME) + 4 :]
     if data != _INDEX_NAME + crc32c(body).to_bytes(4) + body:
@@ -320,14 +320,14 @@ def decode_index(data: bytes, path: Path, number: int) -> Segment | None:
     fields = _decode_index(body)
     if fields[0] != number:
         return None
-    segment = Segment(path, number, None, *fields[1:8])
+    segment = JournalSegment(path, number, None, *fields[1:8])
     segment.records = fields[8], array("Q", fields[9])
     segment.runs = fields[10]
     return segment
 
 
 def read_records(
-    file: File, segment: Segment, *, first: int, last: int, max_bytes: int
+    file: File, segment: JournalSegment, *, first: int, last: int, max_bytes: int
 ) -> list[Entry]:
     """Return the entries from `first` to `last`, stopping at `max_bytes`.
 

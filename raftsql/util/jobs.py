@@ -41,14 +41,14 @@ REMINDER_SECONDS: Final = 3_600.0
 """Minimum interval between log lines about the same problem."""
 
 
-class Outcome(Enum):
+class StepOutcome(Enum):
     """What a step may return instead of None, which means that it has done its work."""
 
     NOT_DUE = auto()
     """There was nothing to do, so the step doesn't count as a success."""
 
 
-Step = Callable[[], Awaitable[Outcome | None] | Outcome | None]
+Step = Callable[[], Awaitable[StepOutcome | None] | StepOutcome | None]
 
 
 class OnError(NamedTuple):
@@ -137,8 +137,8 @@ class Job:
         await asyncio.sleep(max(self._backoff, pause))
         return False
 
-    def _succeeded(self, outcome: Outcome | None) -> None:
-        if outcome is not Outcome.NOT_DUE:
+    def _succeeded(self, outcome: StepOutcome | None) -> None:
+        if outcome is not StepOutcome.NOT_DUE:
             self.successes += 1
         if self._is_failure_logged:
             log.info("job %s is no longer failing", self.name)
@@ -173,9 +173,9 @@ class Job:
         return ""
 
 
-async def _call(step: Step) -> Outcome | None:
+async def _call(step: Step) -> StepOutcome | None:
     outcome = step()
-    return outcome if outcome is None or isinstance(outcome, Outcome) else await outcome
+    return outcome if outcome is None or isinstance(outcome, StepOutcome) else await outcome
 
 
 class Jobs:

@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any
 from blake3 import blake3
 
 from raftsql_common import platform
-from raftsql_shell.output import CommandError, Progress
+from raftsql_shell.output import CommandError, ProgressLine
 
 if TYPE_CHECKING:
     from raftsql_shell.admin import AdminClient
@@ -47,7 +47,7 @@ def receive(parts: Iterable[Any], file: IO[bytes]) -> Any:
     Return the final part, which carries the log index, size and BLAKE3 digest of the backup.
     """
     digest, size_bytes, received = blake3(), 0, None
-    with Progress() as progress:
+    with ProgressLine() as progress:
         for part in parts:
             data = part.data  # Protobuf copies the bytes on every access.
             file.write(data)

@@ -27,7 +27,7 @@ from raftsql_driver.conninfo import ConnInfo, tls_context
 from raftsql_driver.errors import OperationalError, Unavailable
 from raftsql_driver.network import dial
 from raftsql_driver.network.protocol import loss_reason
-from raftsql_driver.network.race import Dropped, Race, Stage, Target
+from raftsql_driver.network.race import DialTarget, Dropped, Race, Stage
 
 KEEPALIVE_SECONDS: Final = 20.0
 """Idle time during a call after which the node is pinged."""
@@ -111,7 +111,7 @@ class _Attempt:
         address: ConnInfo,
         credentials: grpc.ChannelCredentials | None,
         events: _Events,
-        target: Target,
+        target: DialTarget,
     ) -> None:
         self.stage = Stage.LOOKUP
         self.channel: grpc.Channel | None = None

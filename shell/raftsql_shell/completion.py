@@ -29,7 +29,7 @@ from raftsql_shell.output import expand_path
 from raftsql_shell.statements import quote_name
 
 if TYPE_CHECKING:
-    from raftsql_shell.shell import Client
+    from raftsql_shell.shell import ShellClient
 
 # The schema is read over a separate connection, so that typing never waits for a statement or a
 # transaction. It is reloaded after any statement that may have changed it.
@@ -46,7 +46,7 @@ FUNCTIONS: Final = "SELECT DISTINCT name FROM pragma_function_list WHERE name GL
 
 
 @dataclass(slots=True)
-class Schema:
+class KnownNames:
     tables: dict[str, list[str]] = field(default_factory=dict)
     """The columns of each table and view."""
     views: set[str] = field(default_factory=set)
@@ -56,17 +56,17 @@ class Schema:
 class SchemaCache:
     """A lazily loaded copy of the database schema."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: ShellClient) -> None:
         self._client = client
         self._lock = Lock()
         self._stale = True
-        self.schema = Schema()
+        self.schema = KnownNames()
 
     def changed(self) -> None:
         """Mark the schema as stale, so that the next use reloads it."""
         self._stale = True
 
-    def current(self) -> Schema:
+    def current(self) -> KnownNames:
         """Return the schema. If it cannot be reloaded in time, return the last known schema."""
         with self._lock:
             if self._stale:
@@ -95,7 +95,7 @@ class SchemaCache:
         for table, _, column in rows:
             tables.setdefault(table, []).extend([] if column is None else [column])
         views = {table for table, kind, _ in rows if kind == "view"}
-        self.schema = Schema(tables, views, sorted(functions))
+        self.schema = KnownNames(tables, views, sorted(functions))
 
 
 # The context of the cursor.
@@ -112,7 +112,7 @@ class Expected(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Token:
+class TokenNode:
     """A node in a statement's token tree. The root represents the statement and has no text."""
 
     text: str = ""
@@ -120,9 +120,9 @@ class Token:
     """The token in uppercase if it is an unquoted word, otherwise an empty string."""
     start: int = 0
     end: int = 0
-    parent: Token | None = None
+    parent: TokenNode | None = None
     """The enclosing parenthesis, or the root."""
-    children: list[Token] = field(default_factory=list)
+    children: list[TokenNode] = field(default_factory=list)
 
     def is_keyword(self, *keywords: str) -> bool:
         return self.key in keywords
@@ -141,7 +141,7 @@ class Token:
         return self.is_quoted or (self.key != "" and self.key not in KEYWORDS)
 
     @property
-    def preceding(self) -> list[Token]:
+    def preceding(self) -> list[TokenNode]:
         """Return the tokens that precede this token within the same pair of parentheses."""
         siblings = self.parent.children if self.parent else [self]
         return siblings[: siblings.index(self)]
@@ -178,7 +178,7 @@ _BEFORE_COLUMN: Final = (
 )
 
 
-def analyze(text: str, cursor: int, schema: Schema) -> Analysis:
+def analyze(text: str, cursor: int, schema: KnownNames) -> Analysis:
     match = re.search(r"[^\W\d]\w*\Z", text[:cursor])
     prefix = match[0] if match else ""
     tokens = _parsed(text, cursor)
@@ -206,24 +206,24 @@ def analyze(text: str, cursor: int, schema: Schema) -> Analysis:
     return Analysis(expected, prefix, sources, ctes)
 
 
-def _parsed(text: str, cursor: int) -> list[Token]:
+def _parsed(text: str, cursor: int) -> list[TokenNode]:
     """Parse the statement at the cursor into a token tree.
 
     Return a list of the root followed by all of the statement's tokens.
     """
-    group = Token()
+    group = TokenNode()
     tokens = [group]
     for kind, key, start, end in tokenize(text):
         if kind is SEMICOLON:
             if end > cursor:
                 break
-            group = Token()
+            group = TokenNode()
             tokens = [group]
             continue
         lexeme = text[start:end]
         if lexeme == ")" and group.parent is not None:
             group = group.parent
-        token = Token(lexeme, key if kind is TokenKind.WORD else "", start, end, group)
+        token = TokenNode(lexeme, key if kind is TokenKind.WORD else "", start, end, group)
         tokens.append(token)
         if lexeme != ")":
             group.children.append(token)
@@ -232,7 +232,7 @@ def _parsed(text: str, cursor: int) -> list[Token]:
     return tokens
 
 
-def _expected(before: list[Token]) -> Expected:
+def _expected(before: list[TokenNode]) -> Expected:
     last = before[-1]
     if not last.text:
         return Expected.STATEMENT
@@ -251,7 +251,7 @@ def _expected(before: list[Token]) -> Expected:
     return Expected.KEYWORD
 
 
-def _opens_columns(group: Token) -> bool:
+def _opens_columns(group: TokenNode) -> bool:
     """Return whether a parenthesis opens a column list, as in `INSERT INTO t(`, `ON t(` or
     `USING(`."""
     match group.preceding[-2:]:
@@ -262,7 +262,7 @@ def _opens_columns(group: Token) -> bool:
     return False
 
 
-def _after_comma(comma: Token) -> Expected:
+def _after_comma(comma: TokenNode) -> Expected:
     """Return the kind of name to suggest after a comma: a table in FROM, otherwise a column."""
     for token in reversed(comma.preceding):
         if token.is_keyword("FROM", "JOIN"):
@@ -273,7 +273,7 @@ def _after_comma(comma: Token) -> Expected:
     return Expected.COLUMN_ONLY if in_list else Expected.COLUMN
 
 
-def _ctes(tokens: list[Token], tables: Tables) -> list[str]:
+def _ctes(tokens: list[TokenNode], tables: Tables) -> list[str]:
     """Return the names of a statement's CTEs, and add their columns to `tables`."""
     names: list[str] = []
     for token in tokens:
@@ -293,7 +293,7 @@ def _ctes(tokens: list[Token], tables: Tables) -> list[str]:
     return names
 
 
-def _selected(query: list[Token], tables: Tables) -> list[str]:
+def _selected(query: list[TokenNode], tables: Tables) -> list[str]:
     """Return the names of a query's result columns, skipping any that cannot be inferred."""
     names: list[str] = []
     after_select = [*dropwhile(lambda token: not token.is_keyword("SELECT"), query)][1:]
@@ -309,7 +309,7 @@ def _selected(query: list[Token], tables: Tables) -> list[str]:
     return names
 
 
-def _from(tokens: list[Token], tables: Tables) -> list[Source]:
+def _from(tokens: list[TokenNode], tables: Tables) -> list[Source]:
     """Return the tables that a query names in FROM, JOIN, INTO and UPDATE."""
     sources: list[Source] = []
     expecting = inside = False
@@ -350,7 +350,7 @@ _WORDS: Final = (*FREQUENT, *sorted({*KEYWORDS, *BEGIN_MODES} - set(FREQUENT)))
 class ShellCompleter(Completer):
     def __init__(
         self,
-        schema: Callable[[], Schema],
+        schema: Callable[[], KnownNames],
         names: Callable[[], list[str]],
         nodes: Callable[[], list[str]],
     ) -> None:

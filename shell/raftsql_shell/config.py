@@ -17,7 +17,7 @@ from raftsql_shell.output import CommandError, did_you_mean
 
 
 @dataclass(slots=True)
-class Config:
+class ShellConfig:
     """The settings and their defaults, as documented in docs/reference/shell.md."""
 
     mode: str = "box"
@@ -50,7 +50,7 @@ def state_directory() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftsql"
 
 
-def load(path: str | None = None) -> Config:
+def load(path: str | None = None) -> ShellConfig:
     """Read the settings from `path`, or from the default file if that exists."""
     file = Path(path).expanduser() if path else config_directory() / "shell.toml"
     try:
@@ -58,10 +58,10 @@ def load(path: str | None = None) -> Config:
     except FileNotFoundError:
         if path:
             raise CommandError(f"{file}: no such file") from None
-        return Config()
+        return ShellConfig()
     except (OSError, ValueError) as error:
         raise CommandError(f"{file}: {error}") from error
-    config = Config()
+    config = ShellConfig()
     known = {setting.name: type(getattr(config, setting.name)) for setting in fields(config)}
     for name, value in settings.items():
         if name not in known:

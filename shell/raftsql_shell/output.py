@@ -227,7 +227,7 @@ def write_paged(chunks: Iterable[str], line: str) -> None:
             pager.wait()
 
 
-class Progress:
+class ProgressLine:
     """A progress line on standard error, which is displayed only on a terminal."""
 
     def __init__(self) -> None:
@@ -241,7 +241,7 @@ class Progress:
             self._updated_at = now
             print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ProgressLine:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -43,7 +43,7 @@ from raftsql_driver.sql.statements import Control, statement_traits
 from raftsql_shell import config as configs
 from raftsql_shell.commands import command_for_alias
 from raftsql_shell.completion import SchemaCache, ShellCompleter
-from raftsql_shell.config import Config
+from raftsql_shell.config import ShellConfig
 from raftsql_shell.output import (
     CommandError,
     OutputClosed,
@@ -51,11 +51,11 @@ from raftsql_shell.output import (
     pager_command,
     screen_size,
 )
-from raftsql_shell.shell import USAGE, Client
+from raftsql_shell.shell import USAGE, ShellClient
 from raftsql_shell.statements import ScriptError, is_complete, split
 
 if TYPE_CHECKING:
-    from raftsql_shell.admin import AdminClient, NodeStatus
+    from raftsql_shell.admin import AdminClient, StatusResult
     from raftsql_shell.shell import Shell
 
 _CHANGES_SCHEMA = ("create", "drop", "alter", "commit", "rollback", "end")
@@ -107,7 +107,7 @@ class Prompt:
             shell.output.restore()
         return 0
 
-    def _prompt(self, config: Config) -> PromptSession[str]:
+    def _prompt(self, config: ShellConfig) -> PromptSession[str]:
         shell, monitor = self.shell, self.monitor
         completer = ShellCompleter(self.schema.current, self._names, self._nodes)
 
@@ -217,7 +217,7 @@ class Prompt:
         return list(self.shell.client.parameters)
 
 
-def prompt_text(client: Client) -> str:
+def prompt_text(client: ShellClient) -> str:
     """Return the prompt. Like a URL, it names the database unless that is `main`."""
     database = client.address.database
     path = "" if database == MAIN else f"/{database}"
@@ -277,7 +277,7 @@ class _FileHistory(FileHistory):
             super().store_string(string)
 
 
-def _history(config: Config) -> History:
+def _history(config: ShellConfig) -> History:
     """Open the history. A new file is readable only by its owner, since SQL can contain secrets."""
     if config.history == "off":
         return InMemoryHistory()
@@ -293,7 +293,7 @@ def _history(config: Config) -> History:
     return _FileHistory(str(file))
 
 
-def _style(config: Config) -> BaseStyle | None:
+def _style(config: ShellConfig) -> BaseStyle | None:
     if os.environ.get("NO_COLOR"):
         return None
     try:
@@ -354,7 +354,7 @@ class ClusterMonitor:
     imported in the thread, so that loading grpcio doesn't delay the first prompt.
     """
 
-    def __init__(self, client: Client, report: Callable[[str], None]) -> None:
+    def __init__(self, client: ShellClient, report: Callable[[str], None]) -> None:
         self._client = client
         self._report = report
         self._stopped = threading.Event()
@@ -363,7 +363,7 @@ class ClusterMonitor:
         self._timed_out = False
         """Whether the last poll timed out. A single timeout is ignored, because the node may
         only be busy."""
-        self.status: NodeStatus | None = None
+        self.status: StatusResult | None = None
         """The latest status of the connected node, or of another member if that node is down."""
         self._thread = threading.Thread(target=self._run, name="raftsql-monitor", daemon=True)
 
@@ -408,7 +408,7 @@ class ClusterMonitor:
 
 
 def changes(
-    before: NodeStatus | None, after: NodeStatus, status_of: Callable[[str], NodeStatus]
+    before: StatusResult | None, after: StatusResult, status_of: Callable[[str], StatusResult]
 ) -> list[str]:
     """Describe what has changed between two polls."""
     if before is None:
@@ -431,7 +431,9 @@ def changes(
     return messages
 
 
-def status_line(status: NodeStatus | None, client: Client, seconds: float, width: int) -> str:
+def status_line(
+    status: StatusResult | None, client: ShellClient, seconds: float, width: int
+) -> str:
     """Return the status line, which summarizes the state of the connection and the cluster.
 
     Fields are added in order of importance if they fit in `width`.

@@ -25,8 +25,8 @@ from raftsql_shell.output import CommandError, Output, fold, format_error, plura
 from raftsql_shell.statements import (
     UNNAMED,
     DotCommand,
+    InputStatement,
     ScriptError,
-    Statement,
     parameters,
     split,
 )
@@ -45,7 +45,7 @@ OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
 """The shell's exit codes."""
 
 
-class Client:
+class ShellClient:
     """The shell's connection and the values of its named parameters.
 
     The driver fails over automatically, so only `.connect` and `.use` replace the connection.
@@ -142,7 +142,7 @@ class Shell:
 
     def __init__(
         self,
-        client: Client,
+        client: ShellClient,
         options: DisplayOptions,
         run_command: Callable[[Shell, str], None],
         *,
@@ -197,15 +197,15 @@ class Shell:
             self.name = outer
         return True
 
-    def run(self, item: Statement | DotCommand) -> bool:
+    def run(self, item: InputStatement | DotCommand) -> bool:
         """Run one statement or command, print any error, and return whether it succeeded."""
         self.unconfirmed = ""
         if self.echo:
             self.output.write([item.text + "\n"])
-        sql = item.text if isinstance(item, Statement) else ""
+        sql = item.text if isinstance(item, InputStatement) else ""
         try:
             with self.output.one_result():
-                if isinstance(item, Statement):
+                if isinstance(item, InputStatement):
                     for sql in self.dump_loader.translate(item.text):
                         self.statement(sql, vertical=item.vertical)
                 else:

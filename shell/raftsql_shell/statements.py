@@ -32,7 +32,7 @@ _CLOSERS: Final = {"'": "'", '"': '"', "`": "`", "[": "]", "/*": "*/"}
 
 
 @dataclass(frozen=True, slots=True)
-class Statement:
+class InputStatement:
     text: str
     line: int
     vertical: bool = False
@@ -66,7 +66,7 @@ class Splitter:
     def pending(self) -> bool:
         return bool(self._lines)
 
-    def feed(self, text: str) -> Iterator[Statement | DotCommand]:
+    def feed(self, text: str) -> Iterator[InputStatement | DotCommand]:
         """Consume one or more whole lines, and yield the items that they complete."""
         for line in StringIO(text):  # Split only at \n, which alone ends a comment in SQLite.
             if not self._lines:
@@ -81,7 +81,7 @@ class Splitter:
                 raise ScriptError(f"{problem} on line {number}; the input is not SQL text")
             yield from self._scan(line)
 
-    def finish(self) -> Statement | None:
+    def finish(self) -> InputStatement | None:
         text, line, closer = "".join(self._lines), self._line, self._closer
         self._lines, self._closer = [], ""
         if closer:
@@ -92,7 +92,7 @@ class Splitter:
             text = text[: opened.start()]  # SQLite allows an unterminated comment at the end.
         return None if _BLANK.match(text) else _statement(text, line)
 
-    def _scan(self, line: str) -> Iterator[Statement]:
+    def _scan(self, line: str) -> Iterator[InputStatement]:
         start = at = 0  # The offsets up to which the line has been consumed and scanned.
         commented = False
         while True:
@@ -138,12 +138,12 @@ def _is_complete_statement(text: str) -> bool:
     return complete_statement(text)
 
 
-def _statement(text: str, line: int, *, vertical: bool = False) -> Statement:
+def _statement(text: str, line: int, *, vertical: bool = False) -> InputStatement:
     start = len(text) - len(text.lstrip())
-    return Statement(text.strip(), line + text.count("\n", 0, start), vertical)
+    return InputStatement(text.strip(), line + text.count("\n", 0, start), vertical)
 
 
-def split(lines: Iterable[str]) -> Iterator[Statement | DotCommand]:
+def split(lines: Iterable[str]) -> Iterator[InputStatement | DotCommand]:
     """Yield statements and commands as their lines arrive. The final semicolon is optional."""
     splitter = Splitter()
     for line in lines:

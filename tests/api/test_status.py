@@ -15,7 +15,7 @@ from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
 from raftsql.replica.database import MemberStatus, WriteLockHolder
-from raftsql.replica.write_queue.transactions import Hold, Mode
+from raftsql.replica.write_queue.transactions import Hold, LockMode
 from raftsql.sql.commands import Settings
 from raftsql_proto import admin_pb2
 from raftsql_shell.messages import to_dict
@@ -114,7 +114,9 @@ async def test_lock_holder_statement_is_sanitized_and_shortened(
     async with running(tmp_path / "d") as node:
         text = "DELETE\n FROM \x1b[2J" + "x" * MAX_STATUS_CHARACTERS
         loop = node.replica_loop
-        transaction = loop.replica.scheduler.begin(Settings(0), mode=Mode.DEFERRED, client="app")
+        transaction = loop.replica.scheduler.begin(
+            Settings(0), mode=LockMode.DEFERRED, client="app"
+        )
         transaction.statement = text
         hold = Hold(since_ms=loop.node.now - 1_234, waited_ms=999)
         monkeypatch.setattr(type(loop.replica.scheduler), "holder", (transaction, hold))

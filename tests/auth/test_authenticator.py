@@ -40,7 +40,7 @@ from raftsql.sql.access import (
     User,
     apply_change,
 )
-from raftsql.sql.admission import InvalidValue
+from raftsql.sql.admission import RejectedValue
 from raftsql.sql.commands import Settings
 from raftsql_common import frames, scram
 
@@ -369,7 +369,7 @@ def test_node_can_forward_only_for_existing_users(env: AuthEnv) -> None:
     assert identity.user(run(user=2)) == 2
     assert int(identity.with_user(Settings.FOREIGN_KEYS, run(user=2))) == 0x20001
     for unknown_user in (0, 77):
-        with pytest.raises(InvalidValue):
+        with pytest.raises(RejectedValue):
             identity.user(run(user=unknown_user))
 
 

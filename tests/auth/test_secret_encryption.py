@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.auth.secret import ClusterSecret, DecryptionError
+from raftsql.auth.secret import ClusterSecret, WrongSecret
 
 OLD, NEW = "o" * 32, "n" * 32
 
@@ -12,7 +12,7 @@ OLD, NEW = "o" * 32, "n" * 32
 def test_decrypts_with_older_secret_only_while_it_is_listed() -> None:
     encrypted = ClusterSecret(OLD).encrypt(b"verifier", "ann")
     assert ClusterSecret(NEW, OLD).decrypt(encrypted, "ann") == b"verifier"
-    with pytest.raises(DecryptionError):
+    with pytest.raises(WrongSecret):
         ClusterSecret(NEW).decrypt(encrypted, "ann")
 
 
@@ -22,7 +22,7 @@ def test_rejects_modified_or_truncated_ciphertext() -> None:
     for at, byte in enumerate(encrypted):
         flipped = encrypted[:at] + bytes([byte ^ 1]) + encrypted[at + 1 :]
         for corrupted in (flipped, encrypted[:at]):
-            with pytest.raises(DecryptionError):
+            with pytest.raises(WrongSecret):
                 secret.decrypt(corrupted, "ann")
 
 

@@ -18,7 +18,7 @@ from raftsql.raft.messages import Position
 from raftsql.replica.files.compaction import LogLimits
 from raftsql.sql.commands import CommandKind
 from raftsql.util.clock import wall_ms
-from raftsql.util.jobs import Outcome
+from raftsql.util.jobs import StepOutcome
 from tests.backup.archived import ArchivedCluster, fill
 from tests.support.waiting import until
 
@@ -93,7 +93,7 @@ async def test_idle_database_makes_few_requests(archived: ArchivedCluster) -> No
     with patch.object(Directory, "_scan", autospec=True, side_effect=Directory._scan) as scan:
         for now in range(0, int(hours * 3_600), interval):
             with patch("raftsql.backup.archiver.monotonic", return_value=now):
-                checks += await archiver._check_archive() is not Outcome.NOT_DUE
+                checks += await archiver._check_archive() is not StepOutcome.NOT_DUE
     assert archived.files("*") == before
     assert checks >= hours * 30
     assert scan.call_count * 24 / hours < 3_000

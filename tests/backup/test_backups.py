@@ -20,8 +20,8 @@ from raftsql.backup.backups import (
 )
 from raftsql.engine.files import snapshot
 from raftsql.engine.files.checksum import Checksum, TableChecksum
-from raftsql.replica.database import Report
-from raftsql_common.backup_label import Origin
+from raftsql.replica.database import Comparison
+from raftsql_common.backup_label import BackupOrigin
 from tests.support.admin_cluster import query_file
 from tests.support.running_replica import RunningReplica, running
 from tests.support.waiting import until
@@ -49,7 +49,7 @@ async def until_copies_removed(solo: RunningReplica) -> None:
 
 
 async def test_streams_file_followed_by_its_digest(solo: RunningReplica, tmp_path: Path) -> None:
-    parts = [part async for part in Backups(solo.database).stream(Origin(), stale=False)]
+    parts = [part async for part in Backups(solo.database).stream(BackupOrigin(), stale=False)]
     content = b"".join(part.data for part in parts)
     digest = blake3()
     digest.update(content)
@@ -66,7 +66,7 @@ async def test_streams_file_followed_by_its_digest(solo: RunningReplica, tmp_pat
 
 async def test_abandoned_backup_releases_its_resources(solo: RunningReplica) -> None:
     backups = Backups(solo.database)
-    stream = backups.stream(Origin(), stale=True)
+    stream = backups.stream(BackupOrigin(), stale=True)
     assert await anext(stream)
     await stream.aclose()
     await until_copies_removed(solo)
@@ -79,7 +79,7 @@ async def test_replacing_database_cancels_backup(
 ) -> None:
     monkeypatch.setattr(backup_service, "PROGRESS_SECONDS", 0.01)
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
-    stream = Backups(solo.database).stream(Origin(), stale=True)
+    stream = Backups(solo.database).stream(BackupOrigin(), stale=True)
     assert (await anext(stream)).copied_percent < 100
     closing = asyncio.to_thread(solo.replica_loop.installer.jobs.close)
     with pytest.raises(BackupError, match="replaced"):
@@ -95,14 +95,16 @@ async def _drain(stream: Any) -> None:
 
 async def test_limits_concurrent_backups(solo: RunningReplica) -> None:
     backups = Backups(solo.database)
-    streams = [backups.stream(Origin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)]
+    streams = [
+        backups.stream(BackupOrigin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)
+    ]
     for stream in streams:
         await anext(stream)
     with pytest.raises(BackupError, match="too many backups"):
-        await anext(backups.stream(Origin(), stale=True))
+        await anext(backups.stream(BackupOrigin(), stale=True))
     for stream in streams:
         await stream.aclose()
-    assert await anext(backups.stream(Origin(), stale=True))
+    assert await anext(backups.stream(BackupOrigin(), stale=True))
 
 
 async def test_cancels_backups_that_are_not_read(
@@ -110,11 +112,13 @@ async def test_cancels_backups_that_are_not_read(
 ) -> None:
     monkeypatch.setattr(backup_service, "STALL_SECONDS", 0.01)
     backups = Backups(solo.database)
-    streams = [backups.stream(Origin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)]
+    streams = [
+        backups.stream(BackupOrigin(), stale=True) for _ in range(backup_service.MAX_BACKUPS)
+    ]
     for stream in streams:
         await anext(stream)
     await asyncio.sleep(0.02)  # Timers fire in the order of their deadlines.
-    await _drain(backups.stream(Origin(), stale=True))
+    await _drain(backups.stream(BackupOrigin(), stale=True))
     for stream in streams:
         with pytest.raises(BackupError, match="read nothing"):
             await anext(stream)
@@ -223,10 +227,10 @@ def test_corrupted_node_makes_report_unequal() -> None:
 
 
 @pytest.mark.parametrize(
-    ("intact", "expected"), [(2, Report(7, [1, 2], [3])), (1, None), (0, None)]
+    ("intact", "expected"), [(2, Comparison(7, [1, 2], [3])), (1, None), (0, None)]
 )
 def test_only_an_intact_majority_repairs_corrupted_nodes(
-    intact: int, expected: Report | None
+    intact: int, expected: Comparison | None
 ) -> None:
     checksums = node_checksums(*[checksum_with(t=1)] * intact)
     for node in range(intact + 1, 4):

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftsql_common.backup_label import Origin, add_label, read_label, remove_label
+from raftsql_common.backup_label import BackupOrigin, add_label, read_label, remove_label
 
-ORIGIN = Origin("0123456789abcdef", "a" * 63, "2026-05-01 09:00:02.114 UTC")
+ORIGIN = BackupOrigin("0123456789abcdef", "a" * 63, "2026-05-01 09:00:02.114 UTC")
 
 
 @pytest.fixture(params=[512, 4096, 65_536])
@@ -24,7 +24,7 @@ def path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 def test_label_can_be_replaced_and_removed(path: Path) -> None:
     original = path.read_bytes()
     assert read_label(BytesIO(original)) is None
-    add_label(path, Origin(database="other"))
+    add_label(path, BackupOrigin(database="other"))
     add_label(path, ORIGIN)
     assert read_label(BytesIO(path.read_bytes())) == ORIGIN
     remove_label(path)

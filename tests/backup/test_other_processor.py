@@ -17,8 +17,8 @@ from raftsql.cli.main import main
 from raftsql.engine.files import restore
 from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.replica.files.file_store import FileStore
-from raftsql.sql.classify import Mode
-from raftsql_common.backup_label import Origin, add_label
+from raftsql.sql.classify import DeterminismMode
+from raftsql_common.backup_label import BackupOrigin, add_label
 
 ROWS = 3 * restore.MAX_INTEGRITY_ERRORS
 
@@ -45,7 +45,7 @@ def written_elsewhere(
 def store(path: Path) -> Path:
     """Upload a file, and return the file that the leader would distribute."""
     file_store = FileStore(path.with_name("restores"), Disk())
-    upload = RestoreUpload(file_store, Mode.PINNED, lambda: False)
+    upload = RestoreUpload(file_store, DeterminismMode.PINNED, lambda: False)
     upload.write(path.read_bytes())
     upload.end()
     stored = file_store.named(restore_file := upload.inspect())
@@ -73,7 +73,7 @@ def test_rebuilt_index_finds_every_row(
     path = written_elsewhere(tmp_path, schema)
     if is_backup:
         restore.copy_with_checksums(path, path := tmp_path / "backup.db")
-        add_label(path, Origin("0123456789abcdef", "main"))
+        add_label(path, BackupOrigin("0123456789abcdef", "main"))
     assert_finds_every_row(store(path), indexed)
 
 

@@ -14,7 +14,7 @@ import pytest
 from pyrage.x25519 import Identity
 
 import raftsql
-from raftsql.backup.archive_format import Segment
+from raftsql.backup.archive_format import ArchiveSegment
 from raftsql.backup.files import Directory
 from raftsql.backup.listing import all_files
 from raftsql.cli import database
@@ -212,6 +212,6 @@ def test_archives_idle_log_as_soon_as_node_joins(cluster: Cluster, tmp_path: Pat
 
     def is_archived() -> bool:
         files = all_files(Directory(tmp_path / "archive"), first.status()["cluster"])
-        return any(isinstance(file, Segment) and file.last > before for file in files)
+        return any(isinstance(file, ArchiveSegment) and file.last > before for file in files)
 
     wait_until(is_archived, "a segment with the new member")

@@ -28,8 +28,8 @@ from raftsql.api.frames.connection import FrameServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.cluster.peer_codec import decode_message, encode_message
 from raftsql.engine.queries.read_worker import Request
-from raftsql.net.listener import Connection
-from raftsql.raft.config import Config
+from raftsql.net.listener import AcceptedConnection
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.replica.database import Database
@@ -152,7 +152,7 @@ class Node(Transport):
     def _start(self, directory: Path) -> None:
         datadir = DataDir.create(directory, Files(), Identity(CLUSTER, self.id, f"n{self.id}"))
         self.database_file = datadir.database
-        config = Config(node=self.id, cluster=CLUSTER)
+        config = RaftConfig(node=self.id, cluster=CLUSTER)
         self.database = Database.open(datadir, config, cast("Any", self), first_membership=MEMBERS)
         authenticator = Authenticator(Audit())
         authenticator.attach(partial(attrgetter("access"), self.database.state), None, lambda: True)
@@ -273,7 +273,9 @@ class Client(asyncio.Transport):
         self._ids = count(1)
         self._sequence = self._acknowledged = 0
         self.received: list[bytes] = []
-        self._protocol = self._node.server.accept(Connection("ipv4:127.0.0.1:1", is_local=True))
+        self._protocol = self._node.server.accept(
+            AcceptedConnection("ipv4:127.0.0.1:1", is_local=True)
+        )
         self._node.run(self._protocol.connection_made, self)
         self._node.run(self._protocol.data_received, greeting())
         self.responses()

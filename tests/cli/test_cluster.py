@@ -21,9 +21,9 @@ from raftsql.cli.cluster import UNREACHABLE
 from raftsql.cli.main import main
 from raftsql_driver.conninfo import parse
 from raftsql_shell import channels
-from raftsql_shell.admin import AdminClient, NodeStatus, Unreachable
+from raftsql_shell.admin import AdminClient, ClusterUnreachable, StatusResult
 from raftsql_shell.backup import format_progress, receive
-from raftsql_shell.output import Progress
+from raftsql_shell.output import ProgressLine
 from tests.support.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
@@ -139,7 +139,7 @@ def test_backup_rejects_url_without_file_name(
 
 
 def test_progress_is_hidden_without_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    with Progress() as progress:
+    with ProgressLine() as progress:
         progress.show("halfway")
     assert capsys.readouterr().err == ""
     assert format_progress(5 << 20, 10 << 20) == "5 of 10 MiB, 50%"
@@ -243,7 +243,7 @@ def test_admin_client_prefers_node_that_knows_leader(monkeypatch: pytest.MonkeyP
     ]
     states = [state | {"applied_index": 1} for state in states]
     client = AdminClient(parse("raftsql://a:1,b:1/"))
-    monkeypatch.setattr(client, "statuses", lambda: [NodeStatus("", state) for state in states])
+    monkeypatch.setattr(client, "statuses", lambda: [StatusResult("", state) for state in states])
     assert client.leader()["leader_address"] == "c:1"
     del states[1]
     assert client.leader()["address"] == "a:1"
@@ -271,7 +271,7 @@ def test_backup_fails_if_node_becomes_unresponsive(
         connections: list[socket.socket] = []
         greeting = threading.Thread(target=greet)
         greeting.start()
-        with pytest.raises(Unreachable, match=f"backup failed: the node at {address}"):
+        with pytest.raises(ClusterUnreachable, match=f"backup failed: the node at {address}"):
             receive(AdminClient(parse(address)).backup(address), BytesIO())
         greeting.join()
         connections[0].close()

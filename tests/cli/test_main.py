@@ -17,7 +17,7 @@ import pytest
 from raftsql.cli.main import COMMANDS, main
 from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_driver.errors import Unavailable
-from raftsql_shell.admin import AdminClient, Unreachable
+from raftsql_shell.admin import AdminClient, ClusterUnreachable
 from tests.support.admin_cluster import AdminCluster
 
 
@@ -36,7 +36,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
 
     def admin_client(_: AdminClient, address: ConnInfo) -> None:
         attempts.append((address.nodes[0], address.user, address.password))
-        raise Unreachable("unreachable")
+        raise ClusterUnreachable("unreachable")
 
     def connect(url: str, **options: Any) -> None:
         address = parse(url, options)

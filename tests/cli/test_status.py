@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.cli.cluster import COMMANDS
 from raftsql_driver.conninfo import parse
-from raftsql_shell.admin import AdminClient, NodeStatus
+from raftsql_shell.admin import AdminClient, StatusResult
 from tests.cli.test_health import three_nodes
 
 
@@ -22,10 +22,10 @@ class Admin(AdminClient):
         self.late = late
         self.awaited: list[str] = []
 
-    def status(self, node: str, member: str = "", **_: Any) -> NodeStatus:
+    def status(self, node: str, member: str = "", **_: Any) -> StatusResult:
         if member == self.late:
-            return NodeStatus(member, timed_out=True)
-        return NodeStatus(member or node, self.states[member or node])
+            return StatusResult(member, timed_out=True)
+        return StatusResult(member or node, self.states[member or node])
 
     def node_status(self, at: str = "", *, member: str = "", **_: Any) -> Any:
         self.awaited.append(member)

@@ -11,7 +11,7 @@ import pytest
 from raftsql.cluster.fragments import MAX_BATCH_BYTES, Reassembler, split
 from raftsql.cluster.peer_codec import decode_message, encode_message
 from raftsql.cluster.peer_service import PeerService
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.messages import Append, Entry, EntryKind, Message, Position
 from raftsql_proto import peers_pb2 as wire
 from tests.support.fake_nodes import pair
@@ -41,7 +41,7 @@ def transmit(appends: list[Append], megabits: int) -> list[tuple[float, Message]
 def test_slow_link_delivers_headers_as_often_as_heartbeats() -> None:
     append = append_of(5 << 20)
     silences, messages = zip(*transmit([append], megabits=10), strict=True)
-    assert max(silences) < Config(node=1, cluster=1).heartbeat_interval_ms / 1000
+    assert max(silences) < RaftConfig(node=1, cluster=1).heartbeat_interval_ms / 1000
     assert list(messages) == [HEADER] * (len(messages) - 1) + [append]
 
 

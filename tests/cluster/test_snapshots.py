@@ -19,7 +19,7 @@ from raftsql.cluster import file_transfer
 from raftsql.cluster.file_transfer import Bandwidth, FileTransfer
 from raftsql.engine.files import snapshot
 from raftsql.net.dialer import Unreachable
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.membership import AddMember
 from raftsql.replica.database import Database, RaftSnapshot
 from raftsql.replica.files import compaction, file_store
@@ -95,7 +95,7 @@ async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         files = Files()
         datadir = DataDir.create(tmp_path / "late", files, Identity(CLUSTER_ID, 2, "2"))
         follower = ReplicaLoop(
-            Config(node=2, cluster=CLUSTER_ID), open_stores(datadir, files), Transport()
+            RaftConfig(node=2, cluster=CLUSTER_ID), open_stores(datadir, files), Transport()
         )
         follower.start()
         stack.push_async_callback(follower.close)

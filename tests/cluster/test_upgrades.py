@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftsql.cluster.upgrades import next_version
-from raftsql.replica.transport import Release
+from raftsql.replica.transport import SoftwareRelease
 
-OLD, NEW = Release("1", "old build", 1), Release("2", "new build", 2)
+OLD, NEW = SoftwareRelease("1", "old build", 1), SoftwareRelease("2", "new build", 2)
 
 
 @pytest.mark.parametrize(
@@ -15,5 +15,7 @@ OLD, NEW = Release("1", "old build", 1), Release("2", "new build", 2)
     [(1, [OLD, NEW, NEW], 1), (1, [NEW, NEW], 1), (1, [NEW, NEW, NEW], 2), (2, [OLD, NEW, NEW], 2)],
     ids=["mixed", "one down", "upgraded", "no downgrade"],
 )
-def test_version_of_three_members(current: int, releases: list[Release], expected: int) -> None:
+def test_version_of_three_members(
+    current: int, releases: list[SoftwareRelease], expected: int
+) -> None:
     assert next_version(current, releases, 3) == expected

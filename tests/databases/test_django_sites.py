@@ -24,7 +24,7 @@ from raftsql_common import routing
 from raftsql_common.platform import monotonic
 from raftsql_driver.conninfo import parse
 from raftsql_driver.network import transport
-from raftsql_driver.network.protocol import Credentials
+from raftsql_driver.network.protocol import SharedCredentials
 from raftsql_driver.network.race import Race
 from raftsql_proto import admin_pb2, admin_pb2_grpc, database_pb2, database_pb2_grpc
 from raftsql_shell.channels import load_credentials, open_channel
@@ -79,7 +79,7 @@ def accepted_logins(cluster: Databases, database: str, user: str, token: str) ->
     for offered in ("", token):
         try:
             transport.open_stream(
-                Race([node], monotonic(), seconds), Credentials(address, offered)
+                Race([node], monotonic(), seconds), SharedCredentials(address, offered)
             ).close()
             accepted.append(True)
         except raftsql.AuthenticationFailed:

@@ -9,8 +9,8 @@ import pytest
 
 from raftsql.api.status import DatabaseSummary
 from raftsql.databases import supervisor as module
-from raftsql.databases.catalog import Entry
-from raftsql.databases.control import Report
+from raftsql.databases.catalog import CatalogEntry
+from raftsql.databases.control import ChildReport
 from raftsql.databases.supervisor import START_SECONDS, Child, Supervisor
 from raftsql.raft.membership import Member, Membership
 from raftsql.util.jobs import Jobs
@@ -23,7 +23,7 @@ def reason(summary: DatabaseSummary, own: Member = VOTER) -> str:
     """Return why node 1 is still starting, if its only other database has this summary."""
     main = Mock(group=Mock(node_id=1, committed_membership=Membership({1: own})))
     supervisor = Supervisor(main, MagicMock(), lambda: True, Mock(), Jobs())
-    child = Mock(entry=Entry("orders", "1", 1), report=Report(summary))
+    child = Mock(entry=CatalogEntry("orders", "1", 1), report=ChildReport(summary))
     with patch.object(supervisor, "ready_children", lambda: [child]):
         return supervisor.unready_reason()
 
@@ -53,14 +53,14 @@ async def test_waits_for_a_copy_as_long_as_it_continues(monkeypatch: pytest.Monk
     main = Mock(group=Mock(node_id=1, committed_membership=Membership({1: VOTER})))
     supervisor = Supervisor(main, MagicMock(), lambda: True, Mock(), Jobs())
     child = Child(
-        Entry("orders", "1", 1, is_ready=True), 1, parse_settings(), Mock(), None, 0, Jobs()
+        CatalogEntry("orders", "1", 1, is_ready=True), 1, parse_settings(), Mock(), None, 0, Jobs()
     )
     supervisor.children["1"] = child
-    copying = Report(DatabaseSummary("orders", "1"), is_copying=True)
-    leaderless = Report(DatabaseSummary("orders", "1"))
-    ready = Report(DatabaseSummary("orders", "1", ready=True))
+    copying = ChildReport(DatabaseSummary("orders", "1"), is_copying=True)
+    leaderless = ChildReport(DatabaseSummary("orders", "1"))
+    ready = ChildReport(DatabaseSummary("orders", "1", ready=True))
 
-    async def reports(_: object) -> AsyncIterator[Report]:
+    async def reports(_: object) -> AsyncIterator[ChildReport]:
         for report, seconds_later, is_awaited in (
             (copying, 10 * START_SECONDS, True),
             (copying, 10 * START_SECONDS, True),

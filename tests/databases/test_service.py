@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftsql.auth.authenticator import AuthError, CallRejected
-from raftsql.databases.catalog import Catalog, Entry
+from raftsql.databases.catalog import Catalog, CatalogEntry
 from raftsql.databases.service import CatalogService
 from raftsql.net.calls import CALL
 from raftsql.net.dialer import Unreachable
@@ -73,7 +73,7 @@ async def test_drop_succeeds_only_if_no_majority_can_run_database(
     service: Any = CatalogService(main)
     service.attach(database, Mock())
     service.lead = lambda _context, _method, _request, local, _seconds: local()
-    catalog = Catalog({"id": Entry("orders", "id", 1, is_ready=True)})
+    catalog = Catalog({"id": CatalogEntry("orders", "id", 1, is_ready=True)})
     service._current_catalog = AsyncMock(return_value=catalog)
     service._child = lambda _: Mock(**{"report.summary.voters": voters})
     monkeypatch.setattr("raftsql.databases.service.change_catalog", AsyncMock())

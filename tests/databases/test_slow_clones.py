@@ -11,7 +11,7 @@ import pytest
 
 from raftsql.api.status import DatabaseSummary
 from raftsql.databases import service
-from raftsql.databases.control import Report
+from raftsql.databases.control import ChildReport
 from raftsql.databases.plan import Plan
 from raftsql.raft.membership import Member, Membership
 from raftsql.util.progress import Stalled
@@ -28,11 +28,11 @@ class Clone:
         self._joins_at = math.inf if stalls else 100
 
     @property
-    def report(self) -> Report:
+    def report(self) -> ChildReport:
         now = asyncio.get_running_loop().time()
         hosts = {1: True, 2: now >= self._joins_at}
         summary = DatabaseSummary("copy", "1", leader=1, problem=None)
-        return Report(summary, hosts, progress=f"node 2 is receiving {min(now, 100)}")
+        return ChildReport(summary, hosts, progress=f"node 2 is receiving {min(now, 100)}")
 
 
 async def wait_for(clone: Clone) -> None:

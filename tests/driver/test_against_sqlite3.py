@@ -214,7 +214,9 @@ def compare(ours: Any, theirs: Any, mode: dict[str, Any], calls: Iterable[Call])
 def test_redirected_connection_behaves_like_sqlite3(
     url: str, plain: Any, mode: dict[str, Any], calls: list[Call]
 ) -> None:
-    compare(partial(redirected.connect, redirected.Target(url), "app.db"), plain, mode, calls)
+    compare(
+        partial(redirected.connect, redirected.RedirectTarget(url), "app.db"), plain, mode, calls
+    )
 
 
 def test_write_to_dropped_table_begins_no_transaction(url: str, plain: Any) -> None:
@@ -222,7 +224,7 @@ def test_write_to_dropped_table_begins_no_transaction(url: str, plain: Any) -> N
     calls = [Call("execute", "CREATE TABLE extra(a)"), Call("with", insert, (0,))]
     calls += [Call("execute", "DROP TABLE extra"), Call("execute", insert, (0,))]
     compare(partial(raftsql.connect, url), plain, {}, calls)
-    compare(partial(redirected.connect, redirected.Target(url), "app.db"), plain, {}, calls)
+    compare(partial(redirected.connect, redirected.RedirectTarget(url), "app.db"), plain, {}, calls)
 
 
 @pytest.mark.parametrize("mode", LEGACY_MODES, ids=str)

@@ -11,7 +11,7 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.raft.messages import EntryKind
 from raftsql.sql.commands import CommandKind
 from tests.engine.faulty_disk import FaultyDisk, restored
@@ -25,7 +25,7 @@ Without a checkpoint, faults would hit only the WAL and never the database file.
 """
 
 
-def open_transaction(log: Log) -> OpenTransaction:
+def open_transaction(log: Log) -> OrdinaryTransaction:
     """Return an open transaction that has run several `executemany` batches.
 
     One row has failed, and one batch was rolled back to a savepoint.

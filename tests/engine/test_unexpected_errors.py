@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from raftsql.engine.errors import NeedsWriterThread
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import RowPage
 from raftsql.sql.commands import Done, Failed, Statement
 from raftsql_common.frames import MAX_ERROR_CHARACTERS
 from tests.engine.transactions.test_transaction import ON, Pair, pair
@@ -60,7 +60,7 @@ def is_corrupt(result: object) -> bool:
 def test_query_fails_only_if_it_uses_inconsistent_index(broken: Pair, query: str) -> None:
     with closing(Readers(broken.leader.path)) as readers:
         assert is_corrupt(readers.read(query)) == (query == QUERY)
-        assert isinstance(readers.read("SELECT * FROM u"), Page)
+        assert isinstance(readers.read("SELECT * FROM u"), RowPage)
 
 
 def test_write_fails_without_affecting_other_writes_of_its_batch(broken: Pair) -> None:

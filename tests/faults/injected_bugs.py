@@ -178,9 +178,9 @@ def _new_leader_loses_changes() -> None:
 
 
 def _local_read_skips_freshness() -> None:
-    from raftsql_driver.local.replica import Replica
+    from raftsql_driver.local.replica import LocalReplica
 
-    _replace(Replica, "_is_fresh", lambda self, status, query: True)
+    _replace(LocalReplica, "_is_fresh", lambda self, status, query: True)
 
 
 def _local_read_skips_bookmark() -> None:

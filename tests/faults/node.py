@@ -48,7 +48,7 @@ def main(arguments: list[str]) -> int:
     if not serve:
         start = sys.stdin.buffer.read()
         sys.stdin = io.TextIOWrapper(io.BytesIO(start))
-        entry = control.decoder(control.Start).decode(start).entry
+        entry = control.decoder(control.StartChild).decode(start).entry
         database, undo = entry.name, f"undo-{entry.id}"
     disks.install(knobs, directory / undo)
     record_lifecycle(event_writer(directory / (EVENTS_PREFIX + database)))

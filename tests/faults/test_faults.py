@@ -11,7 +11,7 @@ import pytest
 
 from raftsql.engine.errors import Diverged
 from raftsql.raft.leader import Leader
-from raftsql_driver.local.replica import Replica
+from raftsql_driver.local.replica import LocalReplica
 from tests.faults import detection
 from tests.faults.checkers import logs
 from tests.faults.evidence import Evidence
@@ -137,10 +137,10 @@ def test_plan_in_turn_begins_with_every_fault(seconds: float) -> None:
 
 
 def test_driver_bug_is_removed_after_run() -> None:
-    original = Replica._is_fresh
+    original = LocalReplica._is_fresh
     with injected_in_clients("local-read-skips-freshness"):
-        assert Replica._is_fresh is not original
-    assert Replica._is_fresh is original
+        assert LocalReplica._is_fresh is not original
+    assert LocalReplica._is_fresh is original
 
 
 def search(evidence: Evidence, *failures: Violation) -> detection.Detection:

@@ -21,9 +21,9 @@ from typing import Any, Final
 import apsw
 
 from raftsql.engine.files.checksum import checksum_file
-from raftsql.engine.queries.reader import ConnectionCounters, Page
+from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import AdmittedRequest
@@ -147,7 +147,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
 def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     """Run statements as `ann`, behind a COMMIT that is not applied yet. Return the results."""
 
-    def run(transaction: OpenTransaction, statement: Statement | str) -> Any:
+    def run(transaction: OrdinaryTransaction, statement: Statement | str) -> Any:
         # The inline path causes more replays. A node extends the timeout for them, so skip them.
         timeout, uncommitted = timeout_after(MAX_CHECKS), harness.machine.uncommitted
         return execute(
@@ -211,4 +211,4 @@ def _query_result(reader: Readers, sql: str) -> str:
         result = reader.read(sql, _values(sql), counters=ConnectionCounters(user=2))
     except apsw.Error as error:
         return str(error)
-    return repr(decode_rows(result.rows)) if isinstance(result, Page) else repr(result)
+    return repr(decode_rows(result.rows)) if isinstance(result, RowPage) else repr(result)

@@ -8,16 +8,16 @@ import pytest
 from grpc import StatusCode
 
 from raftsql.auth.authenticator import AuthError
-from raftsql.net.calls import CHANGE_USER, PEER_METHODS, STATUS, USER_METHODS, Call
-from raftsql.net.listener import Connection
+from raftsql.net.calls import CHANGE_USER, PEER_METHODS, STATUS, USER_METHODS, GrpcCall
+from raftsql.net.listener import AcceptedConnection
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
 from tests.auth.test_authenticator import LOCAL_PEER, AuthEnv, close_authenticators, env, token_of
 
 __all__ = ["close_authenticators", "env"]
 
-LOCAL = Connection(LOCAL_PEER, is_local=True)
-NODE = Connection(LOCAL_PEER, is_local=True, is_node=True)
+LOCAL = AcceptedConnection(LOCAL_PEER, is_local=True)
+NODE = AcceptedConnection(LOCAL_PEER, is_local=True, is_node=True)
 BACKUP = "/raftsql.v1.Admin/Backup"
 ADMIN_METHODS = {
     f"/raftsql.v1.Admin/{name}"
@@ -26,10 +26,10 @@ ADMIN_METHODS = {
 
 
 async def rejection(
-    env: AuthEnv, method: str, credentials: str = "", connection: Connection = LOCAL
+    env: AuthEnv, method: str, credentials: str = "", connection: AcceptedConnection = LOCAL
 ) -> StatusCode | None:
     try:
-        with Call(env.authenticator, method, connection) as call:
+        with GrpcCall(env.authenticator, method, connection) as call:
             await call.authenticate(credentials)
             call.authorize()
     except AuthError as error:
@@ -39,7 +39,7 @@ async def rejection(
 
 @pytest.mark.parametrize("connection", [LOCAL, NODE], ids=["client", "forwarded"])
 async def test_admin_methods_and_unknown_methods_require_an_administrator(
-    env: AuthEnv, connection: Connection
+    env: AuthEnv, connection: AcceptedConnection
 ) -> None:
     for method in (*ADMIN_METHODS, "/raftsql.v1.Peers/Invented", "/another.Service/Call"):
         candidates = ("", env.authenticator.secret.proof, token_of(env, "ann"))
@@ -74,7 +74,7 @@ async def test_node_that_does_not_know_its_users_reports_only_its_status(tmp_pat
 @pytest.mark.parametrize("method", [BACKUP, CHANGE_USER, STATUS])
 async def test_first_user_ends_anonymous_calls(tmp_path: Path, method: str) -> None:
     env = AuthEnv(tmp_path)
-    call = Call(env.authenticator, method, LOCAL)
+    call = GrpcCall(env.authenticator, method, LOCAL)
     await call.authenticate("")
     call.authorize()
     env.with_users()

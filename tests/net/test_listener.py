@@ -28,7 +28,7 @@ from raftsql.limits.quota import HTTP_BYTES, Quotas
 from raftsql.net import listener
 from raftsql.net.calls import STATUS
 from raftsql.net.dialer import Dialer, bearer
-from raftsql.net.listener import Connection, Listener, PortKind, frames_or_grpc
+from raftsql.net.listener import AcceptedConnection, Listener, PortKind, frames_or_grpc
 from raftsql.sql.access import Access, AddUser, Role, apply_change
 from raftsql.util.clock import until
 from tests.support import raw_http2 as http2
@@ -46,7 +46,7 @@ Run = Callable[[Callable[["Port"], Awaitable[None]]], None]
 class Echo(asyncio.Protocol):
     """A protocol that echoes its input. A client authenticates by sending `login`."""
 
-    def __init__(self, connection: Connection, record: Callable[[int], None]) -> None:
+    def __init__(self, connection: AcceptedConnection, record: Callable[[int], None]) -> None:
         self._connection = connection
         self._record = record
 
@@ -65,7 +65,7 @@ class Port:
 
     def __init__(self, sockets: ExitStack) -> None:
         self.loop = asyncio.get_running_loop()
-        self.connections: list[Connection] = []
+        self.connections: list[AcceptedConnection] = []
         self.received: list[int] = []
         """The number of bytes that each of `connections` has received."""
         self.largest_input = 0
@@ -100,7 +100,7 @@ class Port:
             ]
         )
 
-    def _echo(self, connection: Connection) -> Echo:
+    def _echo(self, connection: AcceptedConnection) -> Echo:
         number = len(self.connections)
         self.connections.append(connection)
         self.received.append(0)

@@ -20,7 +20,7 @@ from raftsql.backup.restore import MAX_PART_BYTES
 from raftsql.cli.main import main
 from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_shell import admin
-from raftsql_shell.admin import AdminClient, Unreachable
+from raftsql_shell.admin import AdminClient, ClusterUnreachable
 from raftsql_shell.channels import connect
 from raftsql_shell.output import CommandError
 from tests.support.nodes import NO_ELECTIONS, STABLE_LEADER, Cluster, Nodes
@@ -194,7 +194,7 @@ def test_leader_failure_during_relayed_upload_restores_nothing(
         try:
             next(stages)
             nodes.kill(leader)
-            with pytest.raises(Unreachable, match="nothing was restored"):
+            with pytest.raises(ClusterUnreachable, match="nothing was restored"):
                 list(stages)
         finally:
             finished.set()

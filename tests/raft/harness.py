@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import (
     Entry,
@@ -99,7 +99,7 @@ class Cluster:
         machine = Machine(log_entries[: base if applied is None else applied])
         base_position = Position(base, log_entries[base - 1].term if base else 0)
         self.replicas[node] = Replica(
-            Config(node=node, cluster=CLUSTER, **self.settings),
+            RaftConfig(node=node, cluster=CLUSTER, **self.settings),
             Disk(state, log_entries[base:], base_position),
             machine,
             now=self.now,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.messages import Entry, Envelope, NodeId, Position, SnapshotMeta
 from raftsql.raft.node import Node
-from raftsql.raft.ready import Ready, Status
+from raftsql.raft.ready import RaftStatus, Ready
 from tests.raft.disk import Disk
 from tests.raft.state_machine import Machine
 
@@ -19,7 +19,7 @@ class Replica:
 
     def __init__(
         self,
-        config: Config,
+        config: RaftConfig,
         disk: Disk,
         machine: Machine,
         *,
@@ -55,7 +55,7 @@ class Replica:
         return self.node
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RaftStatus:
         return self.running.status()
 
     def start(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 
 
 @pytest.mark.parametrize(
@@ -20,9 +20,9 @@ from raftsql.raft.config import Config
 )
 def test_rejects_unsafe_settings(settings: dict[str, int], keyword: str) -> None:
     with pytest.raises(AssertionError, match=keyword):
-        Config(**{"node": 1, "cluster": 1, **settings})
+        RaftConfig(**{"node": 1, "cluster": 1, **settings})
 
 
 def test_default_lease_outlasts_two_heartbeats() -> None:
-    config = Config(node=1, cluster=1)
+    config = RaftConfig(node=1, cluster=1)
     assert config.lease_ms - config.max_drift_ms > 2 * config.heartbeat_interval_ms

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.log import Log
 from raftsql.raft.membership import Membership, RemoveMember, first_membership_entry
 from raftsql.raft.messages import (
@@ -46,7 +46,7 @@ def make_node(*terms: int, members: Membership = THREE, applied: int = 0, **sett
         return disk[first - 1 : last]
 
     new_node = Node(
-        Config(node=1, cluster=7, **settings),
+        RaftConfig(node=1, cluster=7, **settings),
         state=HardState(max(terms, default=0), 0),
         log=Log(runs=runs, last_index=len(disk), applied=applied, read=read),
         membership=members if applied else Membership(),
@@ -229,7 +229,7 @@ def test_recovers_unapplied_memberships_from_log() -> None:
         return disk[first - 1 : last][:1]
 
     restarted = Node(
-        Config(node=1, cluster=7),
+        RaftConfig(node=1, cluster=7),
         state=HardState(2, 1),
         log=Log(runs=[Position(1, 1), Position(2, 2)], last_index=3, applied=1, read=read),
         membership=THREE,

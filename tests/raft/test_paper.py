@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.messages import (
     ORIGIN,
     Append,
@@ -372,7 +372,7 @@ def test_leader_retries_until_crashed_follower_returns() -> None:
 
 def test_heartbeats_are_much_more_frequent_than_elections() -> None:
     """Raft paper, section 5.6: broadcastTime << electionTimeout."""
-    config = Config(node=1, cluster=1)
+    config = RaftConfig(node=1, cluster=1)
     assert config.heartbeat_interval_ms * 5 <= config.election_timeout_ms
 
 

@@ -7,10 +7,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.progress import Progress, StateProbe, StateReplicate, StateSnapshot
 
-CONFIG = Config(node=1, cluster=1, max_inflight_messages=3, max_inflight_bytes=100)
+CONFIG = RaftConfig(node=1, cluster=1, max_inflight_messages=3, max_inflight_bytes=100)
 
 
 class ProgressMachine(RuleBasedStateMachine):

@@ -13,7 +13,7 @@ import pytest
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Read
-from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Done,
@@ -132,7 +132,7 @@ async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path:
     async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         writer = solo.replica_loop.replica.scheduler
-        transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
+        transaction = writer.begin(Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE)
 
         async def execute(*texts: str) -> tuple[Any, int]:
             reply = FutureReply()
@@ -159,7 +159,7 @@ async def test_batch_in_transaction_runs_once_without_blocking(
     async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
+            Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE
         )
         connection = solo.replica_loop.stores.machine.connection
         many = Many("INSERT INTO t VALUES (?)", [[n] for n in range(ROWS)])
@@ -190,7 +190,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
     async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
+            Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE
         )
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
@@ -212,7 +212,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
     """A read that runs on the writer connection, inside a transaction, can be canceled."""
     async with running(tmp_path, maintenance=False) as solo:
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
+            Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE
         )
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
@@ -233,7 +233,7 @@ async def test_failed_request_rolls_back_only_its_own_statements(
     async with running(tmp_path, maintenance=False) as solo:
         await solo.sql("CREATE TABLE t(a CHECK (a IS NOT 'bad'))")
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
+            Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE
         )
         for texts, fails in (
             (["INSERT INTO t VALUES (-1)"], False),

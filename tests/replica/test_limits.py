@@ -17,7 +17,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.files.vacuum import vacuum
 from raftsql.raft.fitness import FreeSpace
 from raftsql.replica.checkpoints.rules import Sample
-from raftsql.replica.condition import Condition
+from raftsql.replica.condition import Limitations
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
 from raftsql.sql.commands import Done, ErrorCode, Failed
@@ -78,7 +78,7 @@ def test_running_write_must_leave_the_reserve(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
     node = Mock(quorum_lacks_space=False)
-    space = DiskSpace(tmp_path / "db", node, Condition(node))
+    space = DiskSpace(tmp_path / "db", node, Limitations(node))
     space.min_free_bytes = 160 * MIB
     space.refresh(free_page_bytes=0)
     check = space.watch()
@@ -114,7 +114,7 @@ def test_running_write_must_stay_within_its_databases_share(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
     node = Mock(quorum_lacks_space=False)
-    space = DiskSpace(tmp_path / "db", node, Condition(node))
+    space = DiskSpace(tmp_path / "db", node, Limitations(node))
     space.min_free_bytes = 160 * MIB
     space.shares = 4
     space.refresh(free_page_bytes=0)
@@ -143,7 +143,7 @@ def test_reports_space_to_raft(
     disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     node = Cluster(1)[1]
-    space = DiskSpace(tmp_path / "db", node, Condition(node))
+    space = DiskSpace(tmp_path / "db", node, Limitations(node))
     space.min_free_bytes = reserve * MIB
     space.refresh(free_page_bytes=0)
     assert node.space is expected
@@ -210,7 +210,7 @@ def test_free_pages_count_as_up_to_half_of_the_reserve(
     disk = SimpleNamespace(total=10_000 * MIB, free=free * MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     follower = Cluster(1, 2, 3)[2]
-    space = DiskSpace(tmp_path / "db", follower, Condition(follower))
+    space = DiskSpace(tmp_path / "db", follower, Limitations(follower))
     space.min_free_bytes = 160 * MIB
     space.refresh(free_pages * MIB)
     assert follower.space is expected

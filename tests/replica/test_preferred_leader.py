@@ -10,7 +10,7 @@ import pytest
 from raftsql.raft.fitness import FreeSpace
 from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Impairment
-from raftsql.replica.handover import GRACE_MS, MAX_DRAIN_MS, Handover, Phase
+from raftsql.replica.handover import GRACE_MS, MAX_DRAIN_MS, Handover, HandoverPhase
 from raftsql.replica.preferred_leader import MIN_PAUSE_MS, PreferredLeader
 from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from tests.raft.helpers import leading
@@ -36,7 +36,7 @@ class Subject:
             self.cluster.advance(50, stabilize=True)
             self.preferred.check_priorities()
             while self.handovers and self.handovers[0].advance(self.cluster.now):
-                if self.handovers[0].phase is Phase.DONE:
+                if self.handovers[0].phase is HandoverPhase.DONE:
                     self.handovers.clear()
         return self.cluster.leader
 

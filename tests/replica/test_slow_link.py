@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.raft.messages import Envelope
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.handover import Handover, Phase
+from raftsql.replica.handover import Handover, HandoverPhase
 from raftsql.replica.interface.group import RaftGroup
 from raftsql.replica.preferred_leader import PreferredLeader
 from raftsql.replica.write_queue.lock import WriteLock
@@ -83,7 +83,7 @@ def test_slow_leader_hands_over_under_constant_writes(round_trip_ms: int) -> Non
     subject = Subject(1, round_trip_ms)
     subject.write_for(2 * round_trip_ms)
     handover = subject.hand_over(2)
-    while handover.phase is not Phase.DONE:
+    while handover.phase is not HandoverPhase.DONE:
         subject.write_for(250)
     assert (subject.cluster.leader, subject.failures) == (2, [""])
     assert not subject.has_slow_link

@@ -11,7 +11,7 @@ import pytest
 import raftsql
 from raftsql.auth.tls import Certificates
 from raftsql.cli.main import main
-from raftsql_shell.shell import Client
+from raftsql_shell.shell import ShellClient
 from tests.support.certificates import Authority
 from tests.support.secure_cluster import Secured
 
@@ -65,7 +65,7 @@ def test_clients_give_hint(secured: Secured, capsys: pytest.CaptureFixture[str])
 def test_address_uses_tls_of_default_url(secured: Secured, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTSQL_URL", secured.url(secured.port))
     assert main(["status", "--url", f"127.0.0.1:{secured.port}"]) == 0
-    with closing(Client(f"127.0.0.1:{secured.port}").connection) as connection:
+    with closing(ShellClient(f"127.0.0.1:{secured.port}").connection) as connection:
         assert connection.execute("SELECT 1").fetchone() == (1,)
 
 

@@ -36,7 +36,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         for job in server.running_jobs():
             job.cancel()
         await until(lambda: loop_of(server).writer_thread.is_idle and not server.running_jobs())
-        await until(lambda: loop_of(server).checkpoints.phase is rules.Phase.IDLE)
+        await until(lambda: loop_of(server).checkpoints.phase is rules.CheckpointPhase.IDLE)
         yield server
 
 
@@ -88,13 +88,13 @@ async def test_reports_large_wal_that_a_reader_keeps_from_restarting(
     server: NodeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = loop_of(server)
-    loop.checkpoints.record(rules.Restart.BLOCKED, loop.now_ms())
+    loop.checkpoints.record(rules.WalRestart.BLOCKED, loop.now_ms())
     assert not overdue_after(server, 15)
     monkeypatch.setattr(loop.machine, "wal_bytes", 2 * rules.LARGE_WAL_BYTES)
     with loop.installer.jobs.run():  # A backup may hold the WAL up to its hard bound.
         assert not overdue_after(server, 15)
     assert overdue_after(server, 15) == {"checkpoint"}
-    loop.checkpoints.record(rules.Restart.DONE, loop.now_ms())
+    loop.checkpoints.record(rules.WalRestart.DONE, loop.now_ms())
     assert not overdue_after(server, 1)
 
 

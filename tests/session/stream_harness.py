@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import Mock
 
 from raftsql.auth.authenticator import Caller
-from raftsql.engine.queries.reader import Page, ServerCursor
+from raftsql.engine.queries.reader import RowPage, ServerCursor
 from raftsql.limits.quota import Quotas
 from raftsql.replica.database import Database
 from raftsql.replica.files.disk_space import DiskSpace
@@ -33,7 +33,7 @@ class FakeReadExecutor:
 
     def next_page(self, rest: ServerCursor, read: Any) -> None:
         page = self.stage.io.readers.next_page(rest)
-        assert isinstance(page, Page)
+        assert isinstance(page, RowPage)
         read.reply.page(page, 0, 0)
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from raftsql.session import admission
 from raftsql.session.admission import Admission, AdmittedRequest
-from raftsql.sql.admission import InvalidValue, StatementCache
-from raftsql.sql.classify import Mode, StatementKind
+from raftsql.sql.admission import RejectedValue, StatementCache
+from raftsql.sql.classify import DeterminismMode, StatementKind
 from raftsql.sql.commands import ErrorCode, Failed, decode_script
 from raftsql_common.frames import Many, Run, Statement, Work, encode
 from raftsql_common.tokens import Control
@@ -87,19 +87,19 @@ def test_rejects_nondeterministic_statement_with_position(validator: Admission) 
 
 @pytest.mark.parametrize("work", [0, 4, 99])
 def test_rejects_unknown_request_type(validator: Admission, work: int) -> None:
-    with pytest.raises(InvalidValue, match="unknown request type"):
+    with pytest.raises(RejectedValue, match="unknown request type"):
         validator.admit(Run(1, work, b""))
 
 
 @pytest.mark.parametrize("body", [b"", b"\x01", b"\xc1", encode([1, 2]), encode(["x", 5])])
 @pytest.mark.parametrize("work", [Work.EXECUTE, Work.MANY, Work.SCRIPT])
 def test_rejects_malformed_body(validator: Admission, work: Work, body: bytes) -> None:
-    with pytest.raises(InvalidValue):
+    with pytest.raises(RejectedValue):
         validator.admit(Run(1, work, body))
 
 
 def test_rejects_too_many_parameters(validator: Admission) -> None:
-    with pytest.raises(InvalidValue, match="32766"):
+    with pytest.raises(RejectedValue, match="32766"):
         validator.admit(single("INSERT INTO t VALUES (?)", *[1] * 1_000_000))
 
 
@@ -107,7 +107,7 @@ def test_rejects_oversized_body_before_decoding(
     validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "MAX_BODY_BYTES", 100)
-    with pytest.raises(InvalidValue, match="maximum 100"):
+    with pytest.raises(RejectedValue, match="maximum 100"):
         validator.admit(Run(1, Work.EXECUTE, b"\xc1" * 101))
 
 
@@ -118,15 +118,15 @@ def test_rejects_oversized_statement_before_parsing(
     long = "SELECT " + "1" * 20
     many = Run(1, Work.MANY, encode(Many(long, [])))
     for run in (single(long), many, script("SELECT 1", long)):
-        with pytest.raises(InvalidValue, match="parameters"):
+        with pytest.raises(RejectedValue, match="parameters"):
             validator.admit(run)
-    with pytest.raises(InvalidValue, match=r"\b20\b"):
-        validator.examine(long, Mode.PINNED)
+    with pytest.raises(RejectedValue, match=r"\b20\b"):
+        validator.examine(long, DeterminismMode.PINNED)
 
 
 def test_limits_total_script_length(validator: Admission, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_SCRIPT_CHARACTERS", 20)
-    with pytest.raises(InvalidValue, match="script"):
+    with pytest.raises(RejectedValue, match="script"):
         validator.admit(script("SELECT 1234", "SELECT 5678"))
 
 
@@ -150,7 +150,7 @@ def test_limits_statements_per_script(
     """
     monkeypatch.setattr(admission, "MAX_STATEMENTS", 3)
     admitted(validator, script("SELECT 1; SELECT 2;", "SELECT 3"))
-    with pytest.raises(InvalidValue, match="too many statements"):
+    with pytest.raises(RejectedValue, match="too many statements"):
         validator.admit(script("SELECT 1; SELECT 2; SELECT 3;", "SELECT 4"))
 
 
@@ -181,8 +181,8 @@ def test_one_invalid_statement_rejects_whole_script(validator: Admission) -> Non
 
 def test_validates_in_either_mode(validator: Admission) -> None:
     text = "INSERT INTO t VALUES (random())"
-    assert validator.examine(text, Mode.PINNED).kind is StatementKind.WRITE
-    assert validator.examine(text, Mode.STRICT).kind is StatementKind.REJECTED
+    assert validator.examine(text, DeterminismMode.PINNED).kind is StatementKind.WRITE
+    assert validator.examine(text, DeterminismMode.STRICT).kind is StatementKind.REJECTED
     assert admitted(validator, single(text)).kind is StatementKind.WRITE
 
 

@@ -25,7 +25,7 @@ from raftsql.session import responses
 from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.forwarding import MAX_MISSED_CHECKS
-from raftsql.session.metrics import Client
+from raftsql.session.metrics import ClientLabel
 from raftsql.util import time_slices
 from raftsql.util.jobs import Jobs
 from raftsql_common import frames
@@ -52,7 +52,7 @@ def server_of(service: ClientService) -> client_connection.FrameServer:
 class FakeConnection:
     """A fake connection that the test controls as the client.
 
-    The class replaces both the asyncio transport and the listener's `Connection`.
+    The class replaces both the asyncio transport and the listener's `AcceptedConnection`.
     """
 
     peer = "ipv4:127.0.0.1:5"
@@ -67,7 +67,7 @@ class FakeConnection:
         self.protocol = server_of(service).accept(cast("Any", self))
         self.protocol.connection_made(cast("Any", self))
 
-    # The `Connection` interface.
+    # The `AcceptedConnection` interface.
 
     def mark_authenticated(self) -> None:
         self.is_authenticated = True
@@ -473,7 +473,7 @@ async def test_sends_rollbacks_to_unresponsive_leader(
         lambda stream: stream.receive([run(2, "SELECT 1", transaction=5)]),
     ]
     for end, revoke in zip(ends, [True, False, True, True], strict=True):
-        stream = service.open_stream(None, Client())
+        stream = service.open_stream(None, ClientLabel())
         stream.transactions.forwarded.add(5)
         end(stream)
         assert upstream.sent.pop() == frames.Rollback(0, 5, revoke)

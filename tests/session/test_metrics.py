@@ -12,7 +12,13 @@ import pytest
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.write_queue.transactions import TransactionRequest
 from raftsql.session import metrics
-from raftsql.session.metrics import Kind, Outcome, RequestMetrics, named_client, sql_of
+from raftsql.session.metrics import (
+    RequestKind,
+    RequestMetrics,
+    RequestOutcome,
+    named_client,
+    sql_of,
+)
 from raftsql.sql.commands import CommandKind, Many, Statement, Work, encode
 from raftsql_common import frames
 from tests.session.stream_harness import StreamHarness, single_node_stage
@@ -35,8 +41,8 @@ def counts(request_metrics: RequestMetrics) -> dict[tuple[str, str], int]:
     request_metrics.record_completed()
     return {
         (kind.name, outcome.name): request_metrics.cells[kind][outcome].count
-        for kind in Kind
-        for outcome in Outcome
+        for kind in RequestKind
+        for outcome in RequestOutcome
         if request_metrics.cells[kind][outcome].count
     }
 
@@ -74,10 +80,12 @@ def test_counts_forwarded_requests(tmp_path: Path) -> None:
     stage.io.close()
 
 
-def slow(request: Any, kind: Kind = Kind.WRITE) -> RequestMetrics:
+def slow(request: Any, kind: RequestKind = RequestKind.WRITE) -> RequestMetrics:
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
-    request_metrics.completed.append((kind, -1000.0, Outcome.DONE, request, 0, 0, 5, CLIENT, ""))
+    request_metrics.completed.append(
+        (kind, -1000.0, RequestOutcome.DONE, request, 0, 0, 5, CLIENT, "")
+    )
     request_metrics.record_completed()
     return request_metrics
 
@@ -102,7 +110,7 @@ def test_does_not_log_fast_statements(caplog: pytest.LogCaptureFixture) -> None:
     for threshold, arrived in ((0, -1000.0), (10_000_000, metrics.perf_counter())):
         request_metrics.set_slow_ms(threshold)
         request_metrics.completed.append(
-            (Kind.READ, arrived, Outcome.DONE, QUERY, 0, 0, 5, CLIENT, "")
+            (RequestKind.READ, arrived, RequestOutcome.DONE, QUERY, 0, 0, 5, CLIENT, "")
         )
         request_metrics.record_completed()
     assert (request_metrics.slow, caplog.records) == (0, [])
@@ -116,12 +124,16 @@ def test_limits_rate_of_slow_statement_log(
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
     for _ in range(25):
-        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 0, 0, 5, CLIENT, ""))
+        request_metrics.completed.append(
+            (RequestKind.READ, 0.0, RequestOutcome.DONE, QUERY, 0, 0, 5, CLIENT, "")
+        )
     request_metrics.record_completed()
     assert len(caplog.records) == metrics.MAX_LINES_PER_SECOND
     now = 102.0
     with caplog.at_level(logging.WARNING):
-        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 0, 0, 5, CLIENT, ""))
+        request_metrics.completed.append(
+            (RequestKind.READ, 0.0, RequestOutcome.DONE, QUERY, 0, 0, 5, CLIENT, "")
+        )
         request_metrics.record_completed()
     assert "15 more" in caplog.text
     assert request_metrics.slow == 26
@@ -131,12 +143,12 @@ def test_counts_each_request_of_a_batch_once(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(metrics, "perf_counter", lambda: 10.0)
     request_metrics = RequestMetrics()
     for kind, arrived, outcome in (
-        (Kind.READ, 9.0, Outcome.DONE),
-        (Kind.READ, 9.0, Outcome.DONE),
-        (Kind.READ, 9.0, Outcome.FAILED),
-        (Kind.WRITE, 9.0, Outcome.DONE),
-        (Kind.WRITE, 9.9, Outcome.DONE),
-        (Kind.READ, 9.0, Outcome.DONE),
+        (RequestKind.READ, 9.0, RequestOutcome.DONE),
+        (RequestKind.READ, 9.0, RequestOutcome.DONE),
+        (RequestKind.READ, 9.0, RequestOutcome.FAILED),
+        (RequestKind.WRITE, 9.0, RequestOutcome.DONE),
+        (RequestKind.WRITE, 9.9, RequestOutcome.DONE),
+        (RequestKind.READ, 9.0, RequestOutcome.DONE),
     ):
         request_metrics.completed.append((kind, arrived, outcome, None, 0, 0, 5, CLIENT, ""))
     request_metrics.record_completed()
@@ -146,7 +158,7 @@ def test_counts_each_request_of_a_batch_once(monkeypatch: pytest.MonkeyPatch) ->
         ("READ", "FAILED"): 1,
         ("WRITE", "DONE"): 2,
     }
-    assert request_metrics.cells[Kind.READ][Outcome.DONE].total_us == 3_000_000
+    assert request_metrics.cells[RequestKind.READ][RequestOutcome.DONE].total_us == 3_000_000
 
 
 @pytest.mark.parametrize(
@@ -186,7 +198,9 @@ def test_slow_log_separates_waiting_from_execution(
     request_metrics.now_ms, request_metrics.blocker = lambda: 5_000, ("sleeper", 7.05)
     step = TransactionRequest([Statement("A", None)], None)  # type: ignore[arg-type]
     step.started_ms = 5_000 - execution_ms
-    request_metrics.completed.append((Kind.STEP, 7.0, Outcome.DONE, step, 0, 2_000, 5, CLIENT, ""))
+    request_metrics.completed.append(
+        (RequestKind.STEP, 7.0, RequestOutcome.DONE, step, 0, 2_000, 5, CLIENT, "")
+    )
     request_metrics.record_completed()
     (record,) = caplog.records
     about = record.about  # type: ignore[attr-defined]

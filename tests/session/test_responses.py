@@ -9,10 +9,10 @@ import apsw
 import msgspec
 import pytest
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import RowPage
 from raftsql.limits.quota import NODE_BYTES, OVERDRAFT_BYTES, Quotas
 from raftsql.session import responses
-from raftsql.session.metrics import Outcome
+from raftsql.session.metrics import RequestOutcome
 from raftsql.session.open_requests import Responder
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result, encode
@@ -114,7 +114,7 @@ class FakeOpenRequests:
         self.responses = queue()
         self.closed: list[int] = []
 
-    def done(self, request: int, outcome: Outcome, response: object = 0) -> None:
+    def done(self, request: int, outcome: RequestOutcome, response: object = 0) -> None:
         self.closed.append(request)
 
     def leader_address(self) -> str:
@@ -142,8 +142,8 @@ async def test_page_that_overflows_queue_fails_without_disconnect(
     monkeypatch.setattr(responses, "MAX_QUEUED_BYTES", 1_000)
     requests, transport = FakeOpenRequests(), FakeTransport()
     for number in range(3):
-        Responder(requests, number).page(Page([], encode([["x" * 600]]), 1, None), 0, 0)
-    Responder(requests, 3).page(Page([], encode([["x" * 2_000]]), 1, None), 0, 0)
+        Responder(requests, number).page(RowPage([], encode([["x" * 600]]), 1, None), 0, 0)
+    Responder(requests, 3).page(RowPage([], encode([["x" * 2_000]]), 1, None), 0, 0)
     assert not requests.responses.is_lost
     requests.responses.resume(transport.write)
     ((first, second, third, large),) = transport.messages

@@ -11,7 +11,7 @@ import pytest
 from raftsql_shell import commands
 from raftsql_shell.formats import DisplayOptions
 from raftsql_shell.output import Output
-from raftsql_shell.shell import Client, Shell
+from raftsql_shell.shell import Shell, ShellClient
 from tests.driver import fake as driver_fake
 from tests.shell.fake import ShellConnection, ShellServer
 
@@ -47,7 +47,7 @@ class CapturingShell(Shell):
     def __init__(self, url: str) -> None:
         self.captured = StringIO()
         super().__init__(
-            Client(url, timeout=10),
+            ShellClient(url, timeout=10),
             DisplayOptions(mode="table"),
             commands.run,
             output=Output(self.captured),

@@ -7,7 +7,7 @@ import pytest
 
 from raftsql_driver.conninfo import parse
 from raftsql_shell import admin as admin_module
-from raftsql_shell.admin import AdminClient, NodeStatus, Unreachable
+from raftsql_shell.admin import AdminClient, ClusterUnreachable, StatusResult
 from raftsql_shell.commands.cluster import metric_rows, quantile, status_rows
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import describe_holder
@@ -36,7 +36,7 @@ def test_address_of_returns_reachable_address(
     cluster.kill(3)
     admin = AdminClient(parse(cluster.url))
     assert admin.address_of(1) == cluster.nodes[0].address
-    with pytest.raises(Unreachable, match="node 3 at node3"):
+    with pytest.raises(ClusterUnreachable, match="node 3 at node3"):
         admin.address_of(3)
     with pytest.raises(CommandError, match=r"no such node: 4; the members are 1, 2, 3"):
         admin.address_of(4)
@@ -106,7 +106,7 @@ def test_repeatable_call_without_a_response_tries_every_node(
     admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     calls = lose_responses(admin, monkeypatch, method)
-    with pytest.raises(Unreachable):
+    with pytest.raises(ClusterUnreachable):
         admin.call(method)
     assert len(calls) == 3
 
@@ -116,7 +116,7 @@ def test_restore_waits_for_election(
 ) -> None:
     query_all = admin._query_all
 
-    def query_and_elect() -> list[NodeStatus]:
+    def query_and_elect() -> list[StatusResult]:
         statuses = query_all()
         cluster.leader = 2
         return statuses
@@ -132,7 +132,7 @@ def test_restore_sends_nothing_if_no_leader_is_elected(
 ) -> None:
     monkeypatch.setattr(admin_module, "ELECTION_SECONDS", 0.2)
     cluster.leader = 0
-    with pytest.raises(Unreachable, match="no leader"):
+    with pytest.raises(ClusterUnreachable, match="no leader"):
         list(admin.restore(iter([b"a copy"])))
     assert not cluster.restored
 

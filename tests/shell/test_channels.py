@@ -19,7 +19,7 @@ import pytest
 from raftsql_driver.conninfo import parse
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
-from raftsql_shell.admin import AdminClient, Unreachable
+from raftsql_shell.admin import AdminClient, ClusterUnreachable
 from tests.shell.fake import ShellServer
 from tests.support.certificates import Authority
 from tests.support.ports import free_port
@@ -102,7 +102,7 @@ def test_ignores_proxy_variables(serve: Serve, monkeypatch: pytest.MonkeyPatch) 
 
 def test_uses_system_roots(serve: Serve, ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     url = f"{serve(ca.sign('node'))}/?sslmode=verify-full"
-    with pytest.raises(Unreachable, match="sslrootcert"):
+    with pytest.raises(ClusterUnreachable, match="sslrootcert"):
         node_id(url)
     monkeypatch.setenv("SSL_CERT_FILE", str(ca.certificate))
     assert node_id(url) == 7
@@ -110,36 +110,36 @@ def test_uses_system_roots(serve: Serve, ca: Authority, monkeypatch: pytest.Monk
 
 def test_presents_client_certificate(serve: Serve, ca: Authority) -> None:
     url = f"{serve(ca.sign('node'), ca.certificate)}/?sslrootcert={ca.certificate}"
-    with pytest.raises(Unreachable, match="sslcert"):
+    with pytest.raises(ClusterUnreachable, match="sslcert"):
         node_id(url)
     certificate, key = ca.sign("client")
     assert node_id(f"{url}&sslcert={certificate}&sslkey={key}") == 7
 
 
 def test_explains_expired_certificate(serve: Serve, ca: Authority) -> None:
-    with pytest.raises(Unreachable, match="expired; renew"):
+    with pytest.raises(ClusterUnreachable, match="expired; renew"):
         node_id(f"{serve(ca.sign('node', days=-1))}/?sslrootcert={ca.certificate}")
 
 
 def test_explains_certificate_for_other_host(serve: Serve, ca: Authority) -> None:
-    with pytest.raises(Unreachable, match="other host names"):
+    with pytest.raises(ClusterUnreachable, match="other host names"):
         node_id(f"{serve(ca.sign('node'), host='127.0.0.2')}/?sslrootcert={ca.certificate}")
 
 
 def test_explains_server_without_tls(serve: Serve, ca: Authority) -> None:
-    with pytest.raises(Unreachable, match="does not use TLS"):
+    with pytest.raises(ClusterUnreachable, match="does not use TLS"):
         node_id(f"{serve()}/?sslrootcert={ca.certificate}")
 
 
 def test_explains_unknown_host() -> None:
-    with pytest.raises(Unreachable, match="cannot resolve"):
+    with pytest.raises(ClusterUnreachable, match="cannot resolve"):
         node_id("node.invalid:4001")
 
 
 def test_honors_connect_timeout() -> None:
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         url = f"127.0.0.1:{unresponsive.getsockname()[1]}/?connect_timeout=0.2"
-        with pytest.raises(Unreachable, match="connection timed out"):
+        with pytest.raises(ClusterUnreachable, match="connection timed out"):
             node_id(url)
 
 

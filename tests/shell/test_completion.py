@@ -6,9 +6,9 @@ import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from raftsql_shell.completion import Expected, Schema, ShellCompleter, analyze
+from raftsql_shell.completion import Expected, KnownNames, ShellCompleter, analyze
 
-SCHEMA = Schema(
+SCHEMA = KnownNames(
     {
         "author": ["id", "name", "born"],
         "book": ["isbn", "title", "author_id"],

@@ -11,7 +11,7 @@ import pytest
 
 from raftsql_driver.conninfo import LEVELS
 from raftsql_shell import commands
-from raftsql_shell.config import Config
+from raftsql_shell.config import ShellConfig
 from raftsql_shell.formats import FORMATS
 from raftsql_shell.program import parser
 
@@ -84,7 +84,7 @@ def test_every_import_option_is_documented() -> None:
 
 
 def test_every_setting_is_documented() -> None:
-    names = [field.name for field in dataclasses.fields(Config)]
+    names = [field.name for field in dataclasses.fields(ShellConfig)]
     assert [name for name in names if f"| `{name}` |" not in PLAIN] == []
 
 

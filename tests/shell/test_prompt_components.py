@@ -14,7 +14,7 @@ from prompt_toolkit.keys import Keys
 
 from raftsql_shell import config
 from raftsql_shell import output as outputs
-from raftsql_shell.admin import NodeStatus
+from raftsql_shell.admin import StatusResult
 from raftsql_shell.commands import sql as sql_commands
 from raftsql_shell.commands.sql import parse_seconds
 from raftsql_shell.formats import plan_tree
@@ -132,7 +132,7 @@ def test_loads_settings(tmp_path: Path) -> None:
         [10, 20],
         False,
     )
-    assert config.load() == config.Config()
+    assert config.load() == config.ShellConfig()
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_favorites_round_trip_any_text() -> None:
 
 
 def test_status_line_drops_least_important_fields() -> None:
-    view = NodeStatus("a:1", {"node_id": 1, "leader": 2, "term": 7})
+    view = StatusResult("a:1", {"node_id": 1, "leader": 2, "term": 7})
     stale = SimpleNamespace(consistency="stale", in_transaction=True)
     client: Any = SimpleNamespace(
         node="a:1", connection=stale, address=SimpleNamespace(database="shop")
@@ -172,13 +172,13 @@ def test_status_line_drops_least_important_fields() -> None:
     assert status_line(view, client, 0.25, width=100) == whole
     assert status_line(view, client, 0.25, width=20) == " IN TRANSACTION"
     stale.in_transaction = False
-    lost = status_line(NodeStatus("a:1"), client, 0, width=100)
+    lost = status_line(StatusResult("a:1"), client, 0, width=100)
     assert lost == " DISCONNECTED │ shop │ a:1 │ stale"
 
 
-NODE_1 = NodeStatus("a:1", {"node_id": 1, "leader": 1, "term": 3})
-NODE_2 = NodeStatus("b:1", {"node_id": 2, "leader": 2, "term": 4})
-NO_RESPONSE = NodeStatus("a:1")
+NODE_1 = StatusResult("a:1", {"node_id": 1, "leader": 1, "term": 3})
+NODE_2 = StatusResult("b:1", {"node_id": 2, "leader": 2, "term": 4})
+NO_RESPONSE = StatusResult("a:1")
 
 
 @pytest.mark.parametrize(
@@ -203,19 +203,19 @@ NO_RESPONSE = NodeStatus("a:1")
         ),
         (
             NODE_1,
-            NodeStatus("a:1", {"node_id": 1, "leader": None, "term": 4}),
+            StatusResult("a:1", {"node_id": 1, "leader": None, "term": 4}),
             ["the cluster has no leader"],
         ),
     ],
 )
 def test_reports_each_cluster_change_once(
-    before: NodeStatus | None, after: NodeStatus, expected: list[str]
+    before: StatusResult | None, after: StatusResult, expected: list[str]
 ) -> None:
     assert changes(before, after, lambda _: NO_RESPONSE) == expected
 
 
 def test_switch_from_a_healthy_node_reports_no_failure() -> None:
-    follower = NodeStatus("c:1", NODE_2.state | {"node_id": 3})
+    follower = StatusResult("c:1", NODE_2.state | {"node_id": 3})
     assert changes(follower, NODE_2, lambda _: follower) == ["switched to node 2 at b:1"]
 
 

@@ -10,7 +10,7 @@ from pygments.token import Comment, Keyword, Name, Number, String
 
 from raftsql_shell import commands
 from raftsql_shell.completion import SchemaCache
-from raftsql_shell.config import Config
+from raftsql_shell.config import ShellConfig
 from raftsql_shell.output import CommandError
 from raftsql_shell.program import parse
 from raftsql_shell.prompt import SqliteLexer, _history
@@ -30,12 +30,12 @@ def test_lexer_recognizes_sqlite_tokens() -> None:
 
 
 def test_history_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not hasattr(_history(Config(history="off")), "filename")
-    assert not hasattr(_history(Config(history="/proc/no/such/place")), "filename")
+    assert not hasattr(_history(ShellConfig(history="off")), "filename")
+    assert not hasattr(_history(ShellConfig(history="/proc/no/such/place")), "filename")
 
 
 def test_history_ignores_write_errors(tmp_path: Path) -> None:
-    history = _history(Config(history=str(tmp_path / "history")))
+    history = _history(ShellConfig(history=str(tmp_path / "history")))
     history.append_string("SELECT '\udcff';")
     (tmp_path / "history").unlink()
     (tmp_path / "history").mkdir()

@@ -7,9 +7,9 @@ import pytest
 from raftsql_shell.statements import (
     UNNAMED,
     DotCommand,
+    InputStatement,
     ScriptError,
     Splitter,
-    Statement,
     is_complete,
     parameters,
     split,
@@ -57,8 +57,8 @@ def test_only_newline_ends_comment() -> None:
 
 def test_backslash_g_selects_vertical_output() -> None:
     assert list(split(["SELECT 1 \\G\nSELECT 2 \\g"])) == [
-        Statement("SELECT 1", 1, vertical=True),
-        Statement("SELECT 2", 2, vertical=True),
+        InputStatement("SELECT 1", 1, vertical=True),
+        InputStatement("SELECT 2", 2, vertical=True),
     ]
     assert texts("SELECT '\\G'") == ["SELECT '\\G'"]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.messages import NodeId
 from tests.simulator.network import NetworkConditions
 from tests.simulator.timeline import MS
@@ -53,9 +53,9 @@ class Settings:
     install_failure_probability: float
     limits: dict[str, int] = field(default_factory=dict)
 
-    def config(self, node: NodeId) -> Config:
+    def config(self, node: NodeId) -> RaftConfig:
         """Return the Raft configuration of a node."""
-        return Config(node=node, cluster=CLUSTER, **self.limits)
+        return RaftConfig(node=node, cluster=CLUSTER, **self.limits)
 
 
 FAULTS = {

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from raftsql.replica.write_queue.lock import Purpose
-from raftsql.replica.write_queue.transactions import ClientTransaction
+from raftsql.replica.write_queue.transactions import ScheduledTransaction
 from tests.simulator.replicas.injected_bugs import (
     BUGS,
     DEFAULT_SEED,
@@ -132,10 +132,10 @@ def test_detects_injected_bug(name: str) -> None:
 def test_rejects_injected_bug_that_uses_missing_attribute(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a rename breaks a bug's patch, the resulting error must not count as detecting the bug."""
 
-    def stale(self: ClientTransaction) -> None:
+    def stale(self: ScheduledTransaction) -> None:
         self.old_name  # type: ignore[attr-defined]  # noqa: B018
 
-    monkeypatch.setitem(BUGS, "stale", (ClientTransaction, "lock_granted", stale))
+    monkeypatch.setitem(BUGS, "stale", (ScheduledTransaction, "lock_granted", stale))
     with pytest.raises(AssertionError, match="'stale' no longer matches"):
         find_bug("stale")
 

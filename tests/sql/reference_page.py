@@ -9,7 +9,7 @@ from pathlib import Path
 from raftsql.sql import allowlist
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import Explanation
-from raftsql.sql.classify import Mode, Rejected
+from raftsql.sql.classify import DeterminismMode, Rejected
 
 PAGE = Path(__file__).parents[2] / "docs/reference/sql.md"
 
@@ -251,13 +251,15 @@ def page() -> str:
         " on row order without an ORDER BY. If the validator cannot parse a write, it rejects any LIMIT and any"
         " pinned or order-dependent function in that write. A restore applies these rules to the file's"
         " definitions, so some backups can be restored only in pinned mode.\n",
-        _table("Statement", _rejections(STRICT, Mode.STRICT)),
+        _table("Statement", _rejections(STRICT, DeterminismMode.STRICT)),
         TAIL,
     ]
     return "\n".join(parts)
 
 
-def _rejections(texts: list[str], mode: Mode = Mode.PINNED) -> Iterator[tuple[str, str]]:
+def _rejections(
+    texts: list[str], mode: DeterminismMode = DeterminismMode.PINNED
+) -> Iterator[tuple[str, str]]:
     """Yield each rejected statement with the alternative that its error message suggests."""
     for text in texts:
         validation = statement_info(text, mode).validation

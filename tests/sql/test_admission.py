@@ -13,7 +13,7 @@ from raftsql.sql.admission import (
     MAX_INTEGER,
     MAX_PARAMETERS,
     MIN_INTEGER,
-    InvalidValue,
+    RejectedValue,
     check_many,
     check_script,
     check_statement,
@@ -51,19 +51,19 @@ BAD: list[tuple[Any, str]] = [
 
 @pytest.mark.parametrize(("value", "reason"), BAD)
 def test_rejects_invalid_value_and_names_parameter(value: Any, reason: str) -> None:
-    with pytest.raises(InvalidValue) as listed:
+    with pytest.raises(RejectedValue) as listed:
         check_statement(pack(["x", [1, value]]))
     assert str(listed.value).startswith("parameter 2: ")
     assert reason in str(listed.value)
-    with pytest.raises(InvalidValue, match=r"^parameter name: "):
+    with pytest.raises(RejectedValue, match=r"^parameter name: "):
         check_statement(pack(["x", {"name": value}]))
 
 
 @pytest.mark.parametrize(("value", "reason"), BAD)
 def test_batch_error_names_row(value: Any, reason: str) -> None:
-    with pytest.raises(InvalidValue, match=r"^row 2: parameter 1: "):
+    with pytest.raises(RejectedValue, match=r"^row 2: parameter 1: "):
         check_many(pack(["x", [[1], [2], [value]]]))
-    with pytest.raises(InvalidValue):
+    with pytest.raises(RejectedValue):
         check_script(pack([["x", [1]], ["x", [value]]]))
 
 
@@ -86,14 +86,14 @@ def test_batch_error_names_row(value: Any, reason: str) -> None:
     ],
 )
 def test_rejects_malformed_body(body: bytes) -> None:
-    with pytest.raises(InvalidValue, match="malformed"):
+    with pytest.raises(RejectedValue, match="malformed"):
         check_statement(body)
 
 
 def test_rejects_too_many_parameters() -> None:
     assert check_statement(pack(["x", [0] * MAX_PARAMETERS]))
     for rows in (pack(["x", [[0] * (MAX_PARAMETERS + 1)]]),):
-        with pytest.raises(InvalidValue, match="maximum 32766"):
+        with pytest.raises(RejectedValue, match="maximum 32766"):
             check_many(rows)
-    with pytest.raises(InvalidValue, match="maximum 32766"):
+    with pytest.raises(RejectedValue, match="maximum 32766"):
         check_statement(pack(["x", [0] * (MAX_PARAMETERS + 1)]))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftsql.sql.classify import Mode, StatementKind, StatementRejected
+from raftsql.sql.classify import DeterminismMode, StatementKind, StatementRejected
 from raftsql.sql.validator import validate
 
 
@@ -10,10 +10,12 @@ from raftsql.sql.validator import validate
 def test_rejects_libsql_syntax(target: str) -> None:
     sql = f'ALTER TABLE {target} TO "a" text NOT NULL'
     with pytest.raises(StatementRejected) as raised:
-        validate(sql, Mode.STRICT)
+        validate(sql, DeterminismMode.STRICT)
     assert raised.value.validation.position == sql.index("TO")
 
 
 def test_allows_sqlite_syntax() -> None:
-    classification, _ = validate("ALTER TABLE t ALTER COLUMN a SET NOT NULL", Mode.STRICT)
+    classification, _ = validate(
+        "ALTER TABLE t ALTER COLUMN a SET NOT NULL", DeterminismMode.STRICT
+    )
     assert classification.kind is StatementKind.DDL

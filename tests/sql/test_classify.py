@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
-    Mode,
+    DeterminismMode,
     Rejected,
     StatementKind,
     classify,
@@ -139,8 +139,8 @@ PARTS = st.sampled_from(
 )
 
 
-@given(st.lists(PARTS, max_size=25).map(" ".join), st.sampled_from(Mode))
-def test_classifies_any_token_sequence(text: str, mode: Mode) -> None:
+@given(st.lists(PARTS, max_size=25).map(" ".join), st.sampled_from(DeterminismMode))
+def test_classifies_any_token_sequence(text: str, mode: DeterminismMode) -> None:
     info = statement_info(text, mode)
     assert (info.message != "") == (info.kind is StatementKind.REJECTED)
     assert (info.control is not Control.NONE) == (info.kind is StatementKind.TRANSACTION)
@@ -148,8 +148,8 @@ def test_classifies_any_token_sequence(text: str, mode: Mode) -> None:
 
 
 @pytest.mark.slow
-@given(st.text(max_size=40), st.sampled_from(Mode))
-def test_classifies_any_text(text: str, mode: Mode) -> None:
+@given(st.text(max_size=40), st.sampled_from(DeterminismMode))
+def test_classifies_any_text(text: str, mode: DeterminismMode) -> None:
     assert statement_info(text, mode).text == text
 
 

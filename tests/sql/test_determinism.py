@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.sql.admission import statement_info
-from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind
+from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, StatementKind
 from tests.sql import statements as s
 
 DETERMINISTIC = [
@@ -45,7 +45,7 @@ def test_statement_using_clock_or_random_is_pinned(text: str, kind: StatementKin
 
 @pytest.mark.parametrize(("text", "kind"), PINNED)
 def test_strict_mode_rejects_pinned_writes_but_not_reads(text: str, kind: StatementKind) -> None:
-    info = statement_info(text, Mode.STRICT)
+    info = statement_info(text, DeterminismMode.STRICT)
     assert isinstance(info.validation, Rejected) == (kind is not StatementKind.READ)
 
 
@@ -107,7 +107,7 @@ def test_rejection_points_at_offending_token() -> None:
     ],
 )
 def test_strict_mode_rejects_limit_without_order_by(text: str) -> None:
-    validation = statement_info(text, Mode.STRICT).validation
+    validation = statement_info(text, DeterminismMode.STRICT).validation
     assert isinstance(validation, Rejected)
     assert validation.subject == "LIMIT"
     assert text[validation.position :].startswith("LIMIT")
@@ -130,7 +130,7 @@ def test_strict_mode_rejects_limit_without_order_by(text: str) -> None:
     ],
 )
 def test_strict_mode_rejects_unordered_aggregate(text: str) -> None:
-    validation = statement_info(text, Mode.STRICT).validation
+    validation = statement_info(text, DeterminismMode.STRICT).validation
     assert isinstance(validation, Rejected)
     assert validation.subject.endswith("()")
     assert not isinstance(statement_info(text).validation, Rejected)
@@ -159,8 +159,11 @@ def test_strict_mode_rejects_unordered_aggregate(text: str) -> None:
     ],
 )
 def test_strict_mode_accepts_ordered_or_order_independent_write(text: str) -> None:
-    assert statement_info(text, Mode.STRICT).validation == Deterministic()
+    assert statement_info(text, DeterminismMode.STRICT).validation == Deterministic()
 
 
 def test_strict_mode_does_not_restrict_reads() -> None:
-    assert statement_info("SELECT a FROM t LIMIT 1", Mode.STRICT).validation == Deterministic()
+    assert (
+        statement_info("SELECT a FROM t LIMIT 1", DeterminismMode.STRICT).validation
+        == Deterministic()
+    )

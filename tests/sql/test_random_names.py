@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftsql.sql.classify import Mode, StatementRejected
+from raftsql.sql.classify import DeterminismMode, StatementRejected
 from raftsql.sql.random_names import find_dependency, random_columns
 from raftsql.sql.validator import validate
 from raftsql_common.tokens import tokenize
@@ -38,15 +38,15 @@ DEPENDENT = [
 
 @pytest.mark.parametrize("query", DEPENDENT)
 def test_rejects_dependency_only_in_writes(query: str) -> None:
-    validate(query, Mode.PINNED)
+    validate(query, DeterminismMode.PINNED)
     for prefix in ("INSERT INTO log", "CREATE TABLE log AS"):
         with pytest.raises(StatementRejected):
-            validate(f"{prefix} {query}", Mode.PINNED)
+            validate(f"{prefix} {query}", DeterminismMode.PINNED)
 
 
 def test_rejects_numbered_name_in_update_from() -> None:
     with pytest.raises(StatementRejected):
-        validate('UPDATE log SET a = "a:5" FROM t, u', Mode.PINNED)
+        validate('UPDATE log SET a = "a:5" FROM t, u', DeterminismMode.PINNED)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_rejects_numbered_name_in_update_from() -> None:
     ],
 )
 def test_accepts_ordinary_write(query: str) -> None:
-    validate(f"INSERT INTO log(a, b, c, d, e, f) {query}", Mode.PINNED)
+    validate(f"INSERT INTO log(a, b, c, d, e, f) {query}", DeterminismMode.PINNED)
 
 
 def test_finds_random_name_with_short_number() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.sql import admission, classify, repeats
 from raftsql.sql.admission import StatementCache, statement_info
-from raftsql.sql.classify import Mode, Pinned, Rejected
+from raftsql.sql.classify import DeterminismMode, Pinned, Rejected
 from raftsql.sql.normalize import normalize
 
 LISTS = [
@@ -57,8 +57,8 @@ def test_repeats_count_toward_token_limit(monkeypatch: pytest.MonkeyPatch) -> No
     assert "tokens" in StatementCache().get(f"SELECT 1 IN ({'?,' * 50}?)").message
 
 
-@pytest.mark.parametrize("mode", Mode)
-def test_result_equals_that_of_whole_text(mode: Mode) -> None:
+@pytest.mark.parametrize("mode", DeterminismMode)
+def test_result_equals_that_of_whole_text(mode: DeterminismMode) -> None:
     rng = Random(0)
     cache = StatementCache(mode)
     noise = ["''", '""', "``", "[]", "()", ("/*", "*/"), ("--", "\n"), ("$a", "1"), ";\0", "' "]

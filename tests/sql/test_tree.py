@@ -10,7 +10,7 @@ import pytest
 
 from raftsql.sql import tree
 from raftsql.sql.admission import statement_info
-from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, single_statement
+from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, single_statement
 from raftsql.sql.tree import Outline, outline_of
 from tests.sql import statements as s
 
@@ -65,8 +65,8 @@ def test_does_not_parse_long_statement() -> None:
     assert parse("INSERT INTO t VALUES (1, ?)" + ", (1, ?)" * tree.MAX_TOKENS) is not None
 
 
-@pytest.mark.parametrize("mode", Mode)
-def test_accepts_unparsed_statement(mode: Mode) -> None:
+@pytest.mark.parametrize("mode", DeterminismMode)
+def test_accepts_unparsed_statement(mode: DeterminismMode) -> None:
     text = UNPARSED.format("abs(1)")
     assert parse(text) is None
     assert statement_info(text, mode).validation == Deterministic()
@@ -78,11 +78,11 @@ def test_accepts_unparsed_statement(mode: Mode) -> None:
 def test_strict_mode_rejects_what_it_cannot_verify(value: str) -> None:
     text = UNPARSED.format(value)
     assert not isinstance(statement_info(text).validation, Rejected)
-    assert isinstance(statement_info(text, Mode.STRICT).validation, Rejected)
+    assert isinstance(statement_info(text, DeterminismMode.STRICT).validation, Rejected)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", Mode)
+@pytest.mark.parametrize("mode", DeterminismMode)
 @pytest.mark.parametrize(
     "text",
     [
@@ -100,7 +100,7 @@ def test_strict_mode_rejects_what_it_cannot_verify(value: str) -> None:
     ],
     ids=lambda text: text[:30],
 )
-def test_pathological_statement_does_not_hang_validator(text: str, mode: Mode) -> None:
+def test_pathological_statement_does_not_hang_validator(text: str, mode: DeterminismMode) -> None:
     started = time.process_time()
     statement_info(text, mode)
     assert time.process_time() - started < 20

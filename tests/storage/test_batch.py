@@ -10,7 +10,7 @@ from raftsql.storage.segment import (
     ALIGNMENT,
     END_MARK,
     HEADER,
-    Batch,
+    JournalBatch,
     aligned,
     body_is_valid,
     decode_header,
@@ -20,7 +20,7 @@ from raftsql.storage.segment import (
 
 ENTRIES = [Entry(3, 8, EntryKind.NOOP, b""), Entry(4, 9, EntryKind.COMMAND, b"payload")]
 BODY = encode_body(ENTRIES, 8)
-BATCH = Batch(
+BATCH = JournalBatch(
     number=5,
     state=HardState(4, 2),
     base=Position(2, 1),
@@ -34,7 +34,7 @@ BATCH = Batch(
 )
 
 
-def decoded(header: bytes, segment: int = 6, offset: int = BATCH.offset) -> Batch | None:
+def decoded(header: bytes, segment: int = 6, offset: int = BATCH.offset) -> JournalBatch | None:
     return decode_header(bytes(offset) + header, segment, offset)
 
 

@@ -11,7 +11,14 @@ import pytest
 
 from raftsql.raft.messages import ORIGIN, Entry, EntryKind
 from raftsql.storage.errors import CorruptJournal
-from raftsql.storage.segment import ALIGNMENT, HEADER, PREAMBLE_BYTES, RECORD, Batch, encode_header
+from raftsql.storage.segment import (
+    ALIGNMENT,
+    HEADER,
+    PREAMBLE_BYTES,
+    RECORD,
+    JournalBatch,
+    encode_header,
+)
 from tests.simulator.faulty_files import MemoryFiles
 from tests.storage.model import (
     DIRECTORY,
@@ -268,7 +275,7 @@ def test_header_bytes_in_payload_are_not_mistaken_for_batch() -> None:
     files = MemoryFiles()
     journal = opened(files)
     model = apply_step(journal, Model(), Append(count=3, payload_bytes=10))
-    later = Batch(99, model.state, ORIGIN, model.last, 0, 0, 0, 0, 0, offset=4 * ALIGNMENT)
+    later = JournalBatch(99, model.state, ORIGIN, model.last, 0, 0, 0, 0, 0, offset=4 * ALIGNMENT)
     payload = b"x" * 900 + encode_header(later, 1) * 20
     journal.save(None, [Entry(1, 4, EntryKind.COMMAND, payload)])
     start, end = last_batch_start(files), len(files.content(FIRST).rstrip(b"\0"))

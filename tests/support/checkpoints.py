@@ -12,7 +12,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.snapshot import Disk
 from raftsql.replica.checkpoints.jobs import CheckpointJobs
-from raftsql.replica.checkpoints.rules import Checkpoints, Phase, Result, Sample
+from raftsql.replica.checkpoints.rules import CheckpointPhase, Checkpoints, Result, Sample
 from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.files.disk_space import wal_file_bytes
 from tests.simulator.timeline import MS, Timeline
@@ -96,11 +96,11 @@ class CheckpointedNode:
     def now_ms(self) -> int:
         return self.timeline.now // MS
 
-    def start(self, phase: Phase) -> None:
-        if phase is Phase.RESTARTING:
+    def start(self, phase: CheckpointPhase) -> None:
+        if phase is CheckpointPhase.RESTARTING:
             self.writer_thread.submit(self.jobs.restart, self.finished)
         else:
-            job = self.jobs.copy if phase is Phase.COPYING else self.jobs.sync
+            job = self.jobs.copy if phase is CheckpointPhase.COPYING else self.jobs.sync
             self.checkpoint_thread.submit(job, self.finished)
 
     def finished(self, result: Result) -> None:

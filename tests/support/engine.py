@@ -22,7 +22,7 @@ from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.compiler import NULL_BINDINGS
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.writes.inline import InlinePath, slow_path_reason
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.engine.writes.writer import Writer
@@ -170,11 +170,11 @@ class Log:
         assert command is not None
         return self.entry(EntryKind.COMMAND, command.payload)
 
-    def begin(self) -> OpenTransaction:
+    def begin(self) -> OrdinaryTransaction:
         """Begin a transaction on the log's private database."""
         return self._updated_leader().begin_transaction(commands.Settings.FOREIGN_KEYS)
 
-    def commit(self, transaction: OpenTransaction, **header: Any) -> Entry:
+    def commit(self, transaction: OrdinaryTransaction, **header: Any) -> Entry:
         """Append the command of a transaction."""
         clock_ms = self._pinned(header)["clock_ms"]
         write = request(settings=transaction.settings, **header)
@@ -193,7 +193,7 @@ class Log:
 
     def open_session(self, nonce: bytes, keep_ms: int = 60_000, **header: Any) -> Entry:
         return self.append(
-            CommandKind.OPEN_SESSION, commands.OpenWriteSession(nonce, keep_ms), **header
+            CommandKind.OPEN_SESSION, commands.OpenSessionBody(nonce, keep_ms), **header
         )
 
     def entry(self, kind: EntryKind, payload: bytes = b"") -> Entry:
@@ -233,7 +233,7 @@ class Harness:
     def many(self, sql: str, rows: Sequence[Any], **header: Any) -> Any:
         return self.write(Many(sql, list(rows)), **header)
 
-    def commit(self, transaction: OpenTransaction, **header: Any) -> Any:
+    def commit(self, transaction: OrdinaryTransaction, **header: Any) -> Any:
         return self.apply(self.log.commit(transaction, **header))
 
     def batch(self, *entries: Entry) -> list[Any]:
@@ -253,7 +253,7 @@ class Harness:
 
 
 def execute(
-    transaction: OpenTransaction, statement: str | Statement | ExecuteMany, **options: Any
+    transaction: OrdinaryTransaction, statement: str | Statement | ExecuteMany, **options: Any
 ) -> Any:
     """Execute a statement in a transaction.
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftsql.auth.authenticator import Audit, Authenticator, Caller
-from raftsql.net.calls import Call
-from raftsql.net.listener import Connection
+from raftsql.net.calls import GrpcCall
+from raftsql.net.listener import AcceptedConnection
 from raftsql.sql.access import NO_USERS
 
 
@@ -50,10 +50,10 @@ async def call_method(
         caller = Caller(account.name, account.number, account.since)
     service = type(method.__self__).__name__.removesuffix("Service")
     name = f"/raftsql.v1.{service}/{method.__name__}"
-    connection = Connection("ipv4:127.0.0.1:1", is_local=True)
+    connection = AcceptedConnection("ipv4:127.0.0.1:1", is_local=True)
 
     async def serve() -> Any:
-        with Call(authenticator, name, connection, caller) as call:
+        with GrpcCall(authenticator, name, connection, caller) as call:
             call.received(request)
             return await method(request, Context(seconds))
 

@@ -18,8 +18,8 @@ from raftsql.engine.queries.read_worker import QueryWorker, Request
 from raftsql.engine.queries.reader import (
     NO_COUNTERS,
     ConnectionCounters,
-    Page,
     ReadBusy,
+    RowPage,
     ServerCursor,
 )
 from raftsql.replica.reads import readers
@@ -56,9 +56,9 @@ class Outcome:
     """A responder that stores a read's result, and raises an error if the read responds twice."""
 
     def __init__(self) -> None:
-        self.value: Page | Failed | Rejected | None = None
+        self.value: RowPage | Failed | Rejected | None = None
 
-    def set(self, value: Page | Failed | Rejected) -> None:
+    def set(self, value: RowPage | Failed | Rejected) -> None:
         assert self.value is None, "a read gets one response"
         self.value = value
 
@@ -68,17 +68,17 @@ class Outcome:
     def result(self, payload: bytes, index: int) -> None:
         raise AssertionError("the pool responds through `respond`")
 
-    def page(self, page: Page, index: int, age_ms: int) -> None:
+    def page(self, page: RowPage, index: int, age_ms: int) -> None:
         raise AssertionError("the pool responds through `respond`")
 
-    def get(self) -> Page | Failed:
+    def get(self) -> RowPage | Failed:
         assert self.value is not None, "the read is not finished"
         if isinstance(self.value, Rejected):
             raise self.value
         return self.value
 
 
-def respond(read: Read, result: Page | Failed) -> None:
+def respond(read: Read, result: RowPage | Failed) -> None:
     assert isinstance(read.reply, Outcome)
     read.reply.set(result)
 
@@ -126,7 +126,7 @@ class Readers:
         counters: ConnectionCounters = NO_COUNTERS,
         page_rows: int = 0,
         view: ReadView | None = None,
-    ) -> Page | Failed:
+    ) -> RowPage | Failed:
         return self.run(
             Read(
                 sql,
@@ -138,7 +138,7 @@ class Readers:
             )
         )
 
-    def run(self, read: Read) -> Page | Failed:
+    def run(self, read: Read) -> RowPage | Failed:
         """Run a read and return its first page directly, instead of sending it to the read's
         `Reply`."""
         if not (read.view or read.keep_view):
@@ -152,7 +152,7 @@ class Readers:
         self.pool.submit(replace(read, reply=outcome))
         return outcome.get()
 
-    def next_page(self, cursor: ServerCursor, page_rows: int = 0) -> Page | Failed:
+    def next_page(self, cursor: ServerCursor, page_rows: int = 0) -> RowPage | Failed:
         outcome = Outcome()
         self.pool.fetch(cursor, Read("", None, outcome, page_rows=page_rows))
         return outcome.get()

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from raftsql.engine.queries.reader import Page
-from raftsql.raft.config import Config
+from raftsql.engine.queries.reader import RowPage
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import Database
 from raftsql.replica.files.compaction import LogLimits
@@ -18,7 +18,7 @@ from raftsql.replica.files.stores import Stores, bootstrap_cluster, open_stores
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
-from raftsql.replica.transport import Release
+from raftsql.replica.transport import SoftwareRelease
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,
@@ -54,7 +54,7 @@ class FutureResponder:
     def result(self, payload: bytes, index: int) -> None:
         self.future.set_result(decode_result(payload))
 
-    def page(self, page: Page, index: int, age_ms: int) -> None:
+    def page(self, page: RowPage, index: int, age_ms: int) -> None:
         self.index = index
         self.future.set_result(page)
 
@@ -69,7 +69,7 @@ class Transport:
     """A transport that reaches no peer."""
 
     def __init__(self) -> None:
-        self.releases: dict[int, Release] = {}
+        self.releases: dict[int, SoftwareRelease] = {}
         self.files = self
 
     def send(self, messages: Any) -> None:
@@ -142,11 +142,11 @@ class RunningReplica:
         self.replica_loop.wake()
         return read, reply.future
 
-    async def page(self, sql: str, **fields: Any) -> Page:
+    async def page(self, sql: str, **fields: Any) -> RowPage:
         """Run a query, and return the first page of its result."""
         _, future = self.ask(sql, **fields)
         page = await asyncio.wait_for(future, TIMEOUT_SECONDS)
-        assert isinstance(page, Page), f"the query failed: {page}"
+        assert isinstance(page, RowPage), f"the query failed: {page}"
         return page
 
     async def rows(self, sql: str, **fields: Any) -> list[Any]:
@@ -181,7 +181,9 @@ async def running(
 
     Stop the node when the block exits. Without `maintenance`, only the test writes to the log.
     """
-    replica_loop = ReplicaLoop(Config(node=1, cluster=CLUSTER_ID), opened(directory), Transport())
+    replica_loop = ReplicaLoop(
+        RaftConfig(node=1, cluster=CLUSTER_ID), opened(directory), Transport()
+    )
     replica_loop.log_compaction.limits = limits or LogLimits()
     replica_loop.start()
     if not maintenance:

@@ -15,7 +15,7 @@ from raftsql.util.jobs import (
     STABLE_SECONDS,
     Jobs,
     OnError,
-    Outcome,
+    StepOutcome,
     spawn,
 )
 from tests.support.virtual_time import on_virtual_clock
@@ -47,7 +47,7 @@ async def test_wake_ends_one_pause() -> None:
 
 @on_virtual_clock
 async def test_step_without_work_is_not_a_success() -> None:
-    job = Jobs().repeat("test", Mock(side_effect=[Outcome.NOT_DUE, None]), 1)
+    job = Jobs().repeat("test", Mock(side_effect=[StepOutcome.NOT_DUE, None]), 1)
     await asyncio.sleep(2.5)
     assert job.successes == 1
 

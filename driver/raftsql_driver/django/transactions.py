@@ -23,7 +23,7 @@ from raftsql_driver.sql.statements import Control, StatementTraits, statement_tr
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.remote import TransactionClient
 
 
 class ManagedTransactions(TransactionControl):
@@ -33,7 +33,7 @@ class ManagedTransactions(TransactionControl):
         super().__init__(state, options)
         self._savepoints: list[tuple[str, str]] = []
         """The name and SQL of each savepoint that is deferred until the first write."""
-        self._aborted: RemoteTransaction | None = None
+        self._aborted: TransactionClient | None = None
         """The latest transaction that an error of its own statement has rolled back."""
 
     def _switch_mode(self, autocommit: bool) -> Steps[None]:

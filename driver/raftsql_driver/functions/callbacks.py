@@ -64,7 +64,7 @@ Callbacks: TypeAlias = Mapping[CallbackKey, Callback]
 NO_CALLBACKS: Final[Callbacks] = MappingProxyType({})
 
 
-class Definition(NamedTuple):
+class SchemaRow(NamedTuple):
     """A row of `sqlite_schema`."""
 
     type: str
@@ -165,7 +165,7 @@ class ClientFeatures:
             self.schema_version, self.needs_schema = version, True
             self._update_test()
 
-    def use_schema(self, definitions: Iterable[Definition]) -> None:
+    def use_schema(self, definitions: Iterable[SchemaRow]) -> None:
         """Find the tables and views whose definitions use an override or the time zone."""
         in_queries: dict[str, Need] = {}
         in_writes: dict[str, Need] = {}

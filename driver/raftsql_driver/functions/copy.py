@@ -30,7 +30,7 @@ from raftsql_common.tokens import ascii_upper, literal, quoted, tokenize, words
 from raftsql_driver import errors
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
 from raftsql_driver.functions import adapters
-from raftsql_driver.functions.callbacks import ClientFeatures, Definition, Need
+from raftsql_driver.functions.callbacks import ClientFeatures, Need, SchemaRow
 from raftsql_driver.sql import in_process
 
 MAX_COPY_BYTES: Final = 64 << 20
@@ -52,7 +52,7 @@ _IMPLICIT_JOINS: Final = words("natural using")
 _INTERNAL_PREFIXES: Final = ("SQLITE_", "PRAGMA_")
 
 FAILURES: Final = (apsw.Error, UnicodeDecodeError)
-"""The exceptions that `Copy.explain` translates."""
+"""The exceptions that `QueryCopy.explain` translates."""
 
 
 class _TableColumn(NamedTuple):
@@ -80,7 +80,7 @@ class _Transfer(NamedTuple):
     insert: str
 
 
-class Query(NamedTuple):
+class CopyQuery(NamedTuple):
     """A query, and the state of its connection that can affect its result."""
 
     sql: str
@@ -93,13 +93,13 @@ class Query(NamedTuple):
     is_like_case_sensitive: bool
 
 
-class Copy:
+class QueryCopy:
     """The in-memory database for one query. Its methods may raise `FAILURES`."""
 
-    def __init__(self, query: Query, schema: list[Definition], must_stop: Callable[[], bool]):
+    def __init__(self, query: CopyQuery, schema: list[SchemaRow], must_stop: Callable[[], bool]):
         self._query = query
         self._schema = schema
-        self._created: list[Definition] = []
+        self._created: list[SchemaRow] = []
         self._columns: list[Column] = []
         self._transfers: list[_Transfer] = []
         self._fetched_schema: dict[str, str] = {}
@@ -210,7 +210,7 @@ class Copy:
         if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in in_process.NODE_TABLES):
             raise self._unsupported(f"read SQLite's internal table {table}")
 
-    def _create(self, relation: Definition) -> None:
+    def _create(self, relation: SchemaRow) -> None:
         """Create a view, or a table with its indexes."""
         if relation.sql.startswith("CREATE VIRTUAL"):
             raise self._unsupported(f"read the virtual table {relation.name}")

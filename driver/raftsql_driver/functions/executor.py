@@ -21,8 +21,8 @@ from raftsql_driver.functions.callbacks import (
     Callback,
     CallbackKey,
     ClientFeatures,
-    Definition,
     Need,
+    SchemaRow,
     has_time_zone_modifier,
     rejection,
 )
@@ -33,7 +33,7 @@ from raftsql_driver.sql.statements import StatementTraits, statement_traits
 from raftsql_driver.state import NO_OVERRIDES, ConnectionState, Overrides
 from raftsql_driver.steps import Compute, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.remote import TransactionClient
 
 _SCHEMA_SQL: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE type IN ('table', 'view', 'index', 'trigger') AND sql IS NOT NULL"""
@@ -53,7 +53,7 @@ class FunctionExecutor(Executor):
         self.features = ClientFeatures()
         state.explain = self.features.explain
         self._interrupts = 0
-        self._checked_in: RemoteTransaction | None = None
+        self._checked_in: TransactionClient | None = None
         """The transaction that was open during the last `_check_schema`, if any."""
 
     def register(self, key: CallbackKey, callback: Callback | None) -> None:
@@ -194,7 +194,7 @@ class FunctionExecutor(Executor):
             return None
         if features.needs_schema:
             rows = yield from self._read_aside(_SCHEMA, deadline, NO_OVERRIDES)
-            features.use_schema(map(Definition._make, rows))
+            features.use_schema(map(SchemaRow._make, rows))
         need = features.need(sql, parameters, is_query=traits.reads)
         if need is not None and (not traits.reads or self.transactions.queue is not None):
             raise rejection(need)
@@ -233,7 +233,7 @@ class FunctionExecutor(Executor):
     ) -> Steps[tuple[list[Column], list[Any]]]:
         """Run a query, and return its columns and rows. `alone` is as in `TransactionControl`."""
         require_apsw(f"a query that needs {need}")
-        from raftsql_driver.functions.copy import FAILURES, Copy, Query
+        from raftsql_driver.functions.copy import FAILURES, CopyQuery, QueryCopy
 
         state = self.state
         traits = statement_traits(sql)
@@ -254,14 +254,14 @@ class FunctionExecutor(Executor):
             "total_changes": state.total_changes,
         }
         is_case_sensitive = bool(state.settings & Settings.CASE_SENSITIVE_LIKE)
-        query = Query(
+        query = CopyQuery(
             sql[: traits.end], parameters, need, self.features, counters, is_case_sensitive
         )
         while not must_stop():  # Start again if another client has changed the schema.
             rows: list[Any] = []
             yield from read(_SCHEMA, rows.extend, sql)
-            schema = [Definition(*row) for row in rows if row[0] != "trigger"]
-            with closing(Copy(query, schema, must_stop)) as copy:
+            schema = [SchemaRow(*row) for row in rows if row[0] != "trigger"]
+            with closing(QueryCopy(query, schema, must_stop)) as copy:
                 try:
                     if select := copy.prepare():
                         yield from read(conversion.pack(select, None), copy.store)

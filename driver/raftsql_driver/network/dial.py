@@ -16,8 +16,8 @@ from typing import Any, Final, TypeAlias, TypeVar
 from raftsql_common import platform, routing
 from raftsql_common.platform import monotonic
 from raftsql_driver.errors import Unavailable
-from raftsql_driver.network.protocol import Credentials, Handshake
-from raftsql_driver.network.race import Race, Stage, Target
+from raftsql_driver.network.protocol import Handshake, SharedCredentials
+from raftsql_driver.network.race import DialTarget, Race, Stage
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ RECEIVE_BYTES: Final = 64 << 10
 
 
 def connect(
-    race: Race[Attempt], credentials: Credentials, on_wait: Callable[[], None]
+    race: Race[BlockingAttempt], credentials: SharedCredentials, on_wait: Callable[[], None]
 ) -> tuple[Handshake, socket.socket]:
     """Log in at the first node that answers, and return the handshake and its socket.
 
@@ -40,7 +40,7 @@ def connect(
     """
     try:
         while True:
-            seconds = race.advance(monotonic(), partial(Attempt, race, credentials))
+            seconds = race.advance(monotonic(), partial(BlockingAttempt, race, credentials))
             for attempt in _wait(list(race.attempts), min(seconds, POLL_S)):
                 if attempt in race.attempts and (opened := attempt.resume()):
                     del race.attempts[attempt]
@@ -50,7 +50,7 @@ def connect(
         race.close()
 
 
-def _wait(attempts: list[Attempt], seconds: float) -> list[Attempt]:
+def _wait(attempts: list[BlockingAttempt], seconds: float) -> list[BlockingAttempt]:
     """Wait for at most `seconds`, and return the attempts that may be able to continue."""
     if new := [attempt for attempt in attempts if not attempt.events and not attempt.lookup]:
         return new
@@ -65,10 +65,12 @@ def _wait(attempts: list[Attempt], seconds: float) -> list[Attempt]:
     return [attempt for attempt in attempts if not attempt.events or attempt.fileno() in ready]
 
 
-class Attempt:
+class BlockingAttempt:
     """One connection in a race, which proceeds whenever `resume` is called."""
 
-    def __init__(self, race: Race[Attempt], credentials: Credentials, target: Target) -> None:
+    def __init__(
+        self, race: Race[BlockingAttempt], credentials: SharedCredentials, target: DialTarget
+    ) -> None:
         self.handshake = Handshake(target.node, credentials)
         self.events = 0
         """The poll events for which the attempt waits, or 0 if it has no socket yet."""

@@ -52,7 +52,7 @@ class NoAnswer(Unavailable):
     """A race has ended while an attempt was still waiting, so a node may only be busy."""
 
 
-class Target(NamedTuple):
+class DialTarget(NamedTuple):
     """What an attempt connects to."""
 
     node: str
@@ -89,14 +89,14 @@ class Race(Generic[A]):
         `balancer` is the URL's address if it has only one. A caller that has an open stream to fall
         back on sets `patience`, the time that it waits for an answer after the first lookup.
         """
-        self.attempts: dict[A, Target] = {}
+        self.attempts: dict[A, DialTarget] = {}
         """The open attempts, oldest first."""
         self.winner: A | None = None
         self.answer_seconds = 0.0
         """The time from the first lookup's end to the winner's answer."""
         self._nodes = list(nodes)
-        self._untried = deque(Target(node) for node in nodes)
-        self._tried: deque[Target] = deque()
+        self._untried = deque(DialTarget(node) for node in nodes)
+        self._tried: deque[DialTarget] = deque()
         """The targets in the order in which they are dialed again."""
         self._began = now
         self.deadline = now + seconds
@@ -107,7 +107,7 @@ class Race(Generic[A]):
         self._redials = MAX_REDIALS
         self._failures: dict[str, tuple[Stage, str]] = {}
 
-    def advance(self, now: float, start: Callable[[Target], A]) -> float:
+    def advance(self, now: float, start: Callable[[DialTarget], A]) -> float:
         """Start an attempt if one is due, and return the seconds until the next call is.
 
         Raises Unavailable, with each node's problem, if the race is lost.
@@ -126,7 +126,7 @@ class Race(Generic[A]):
             self._next_at = now + self._delay(now)
         return min(deadline, self._next_at) - now
 
-    def _next_target(self) -> Target | None:
+    def _next_target(self) -> DialTarget | None:
         if self._untried:
             target = self._untried.popleft()
         else:
@@ -153,7 +153,7 @@ class Race(Generic[A]):
     def resolved(self, attempt: A, addresses: Sequence[Any], now: float) -> Any:
         """Record the result of an attempt's lookup, and return the address for it to connect to."""
         named = self.attempts[attempt]
-        first, *others = (Target(named.node, address) for address in addresses)
+        first, *others = (DialTarget(named.node, address) for address in addresses)
         self.attempts[attempt] = self._tried[self._tried.index(named)] = first
         self._untried.extendleft(reversed(others))
         if self._dialing_since is None:
@@ -202,7 +202,7 @@ class Race(Generic[A]):
         kind = NoAnswer if self.attempts else Unavailable
         return kind("; ".join(problems) or f"{self._nodes[0]}: no time left to connect")
 
-    def _close(self, attempt: A) -> Target:
+    def _close(self, attempt: A) -> DialTarget:
         attempt.close()
         return self.attempts.pop(attempt)
 

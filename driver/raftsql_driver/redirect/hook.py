@@ -114,7 +114,7 @@ def _redirecting(original: Any) -> Any:
         must_exist = query.get("mode") in ("ro", "rw")
         if must_exist and not os.path.exists(path) and not connection.has_tables(url):
             raise connection.missing_file_error()
-        target = connection.Target(url, is_read_only, functools.partial(_touch, path))
+        target = connection.RedirectTarget(url, is_read_only, functools.partial(_touch, path))
         factory = kwargs.get("factory", args[4] if len(args) > 4 else sqlite3.Connection)
         if isinstance(factory, type):
             opened = connection.connect(target, database, *args, **kwargs)

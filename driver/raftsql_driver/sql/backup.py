@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from raftsql_common.exact_rows import Query
 from raftsql_common.tokens import literal
 from raftsql_driver.errors import NotSupportedError
-from raftsql_driver.sql.export import Rows, Style, walk
+from raftsql_driver.sql.export import InsertRows, Style, walk
 
 _NATIVE_ADAPTERS: Final = [(kind, sqlite3.PrepareProtocol) for kind in (int, float, str, bytes)]
 
@@ -18,7 +18,7 @@ def copy_database(query: Query, local: sqlite3.Connection) -> None:
     """Fill the empty database `local`. All calls of `query` must read the same snapshot."""
     local.executescript("PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON; BEGIN")
     for step in walk(query, Style.COPY):
-        if isinstance(step, Rows):
+        if isinstance(step, InsertRows):
             _insert(local, step)
             continue
         try:
@@ -31,7 +31,7 @@ def copy_database(query: Query, local: sqlite3.Connection) -> None:
     local.execute("COMMIT")
 
 
-def _insert(local: sqlite3.Connection, rows: Rows) -> None:
+def _insert(local: sqlite3.Connection, rows: InsertRows) -> None:
     """Bind the values, because an older SQLite may round a number that it reads from SQL."""
     insert = f"{rows.insert} ({','.join('?' * len(rows.columns))})"
     for row in rows.values:

@@ -43,7 +43,7 @@ class Style(Enum):
     rowids, `user_version` or `application_id`."""
 
 
-class Statement(NamedTuple):
+class RunStatement(NamedTuple):
     """A step that is one statement. `name` is the object that it belongs to."""
 
     name: str
@@ -53,7 +53,7 @@ class Statement(NamedTuple):
         yield terminated(self.sql)
 
 
-class Rows(NamedTuple):
+class InsertRows(NamedTuple):
     """A step that fills a table. `values` must be consumed before the next step."""
 
     name: str
@@ -78,7 +78,7 @@ class Rows(NamedTuple):
             yield f"{self.insert}{','.join(batch)};\n"
 
 
-Step: TypeAlias = Statement | Rows
+Step: TypeAlias = RunStatement | InsertRows
 
 
 def _reject(problem: str) -> None:
@@ -106,30 +106,30 @@ def walk(query: Query, style: Style, only: str = "", warn: Warn = _reject) -> It
         for pragma in ("user_version", "application_id"):
             ((value,),) = query(f"PRAGMA {pragma}")
             if value:
-                yield Statement(pragma, f"PRAGMA {pragma} = {value}")
+                yield RunStatement(pragma, f"PRAGMA {pragma} = {value}")
     if writes_schema:
-        yield Statement("sqlite_schema", "PRAGMA writable_schema = ON")
+        yield RunStatement("sqlite_schema", "PRAGMA writable_schema = ON")
     for name, sql in tables.items():
         if name in virtual:
-            yield Statement(name, virtual[name].schema_insert if writes_schema else sql)
+            yield RunStatement(name, virtual[name].schema_insert if writes_schema else sql)
         elif name == "sqlite_stat1":
             if style is not Style.SCRIPT:
-                yield Statement(name, 'ANALYZE "sqlite_master"')  # This creates the table.
+                yield RunStatement(name, 'ANALYZE "sqlite_master"')  # This creates the table.
                 yield _rows(query, name, with_rowid=style is Style.COPY)
         elif style is Style.COPY or ascii_upper(name) not in shadows:
-            yield Statement(name, sql)
+            yield RunStatement(name, sql)
             yield _rows(query, name, with_rowid=style is not Style.SQLITE3)
     # Triggers follow the rows, which must not fire them.
-    yield from (Statement(name, sql) for kind, name, sql in objects if kind != "table")
+    yield from (RunStatement(name, sql) for kind, name, sql in objects if kind != "table")
     yield from _counters(query, style, tables, only)
     if writes_schema:  # RESET also reloads the schema, which now has the virtual tables.
-        yield Statement("sqlite_schema", "PRAGMA writable_schema = RESET")
+        yield RunStatement("sqlite_schema", "PRAGMA writable_schema = RESET")
     else:  # An index of external content comes last, because it may read any table or view.
         for table in sorted(virtual.values(), key=lambda table: bool(table.content)):
             yield from _fill(query, table, warn)
 
 
-def _rows(query: Query, table: str, *, with_rowid: bool, where: str = "1") -> Rows:
+def _rows(query: Query, table: str, *, with_rowid: bool, where: str = "1") -> InsertRows:
     """Read the columns that are not generated, after the rowid unless one of them is its alias."""
     info = list(tagged_rows(query, f"pragma_table_xinfo({literal(table)})", ["name", "hidden"]))
     columns = [quoted(name) for name, hidden in info if not hidden]
@@ -137,7 +137,7 @@ def _rows(query: Query, table: str, *, with_rowid: bool, where: str = "1") -> Ro
         taken = {name.lower() for name, _ in info}
         columns[:0] = [name for name in ("rowid", "_rowid_", "oid") if name not in taken][:1]
     source = f"{quoted(table)} NOT INDEXED WHERE {where}"
-    return Rows(table, columns, tagged_rows(query, source, columns))
+    return InsertRows(table, columns, tagged_rows(query, source, columns))
 
 
 def _counters(query: Query, style: Style, tables: dict[str, str], only: str) -> Iterator[Step]:
@@ -150,7 +150,7 @@ def _counters(query: Query, style: Style, tables: dict[str, str], only: str) -> 
     if names:  # Otherwise the target has no sqlite_sequence, even if the source has.
         table, where = "sqlite_sequence", f"name IN ({', '.join(names)})"
         own = f" WHERE {where}" if only or style is Style.SCRIPT else ""  # Keep other counters.
-        yield Statement(table, f'DELETE FROM "{table}"{own}')
+        yield RunStatement(table, f'DELETE FROM "{table}"{own}')
         yield _rows(query, table, with_rowid=style is Style.COPY, where=where)
 
 
@@ -160,13 +160,13 @@ def _fill(query: Query, table: VirtualTable, warn: Warn) -> Iterator[Step]:
         config = f"{quoted(f'{table.name}_config')} WHERE k != 'version'"
         for key, value in list(tagged_rows(query, config, ["k", "v"])):
             option = f"{literal(key)}, {literal(value)}"
-            yield Statement(table.name, f"{table.command}, rank) VALUES ({option})")
+            yield RunStatement(table.name, f"{table.command}, rank) VALUES ({option})")
     if table.content == "":
         warn(f"{table.name} is a contentless full-text table, so only a backup can keep its index")
     elif table.content:
-        yield Statement(table.name, f"{table.command}) VALUES ('rebuild')")
+        yield RunStatement(table.name, f"{table.command}) VALUES ('rebuild')")
     elif table.shadows:
-        yield Rows(table.name, table.row, tagged_rows(query, quoted(table.name), table.row))
+        yield InsertRows(table.name, table.row, tagged_rows(query, quoted(table.name), table.row))
 
 
 def copy_script(query: Query) -> Iterator[str]:
@@ -183,7 +183,7 @@ def iterdump(query: Query, pattern: str | None) -> Iterator[str]:
         yield "PRAGMA foreign_keys=OFF;"
     yield "BEGIN TRANSACTION;"
     for step in walk(query, Style.SQLITE3, f"name LIKE {literal(pattern)}" if pattern else ""):
-        if isinstance(step, Statement):
+        if isinstance(step, RunStatement):
             yield terminated(step.sql).removesuffix("\n")
             continue
         # Only a virtual table has its rowid among the columns.

@@ -20,10 +20,10 @@ from raftsql_driver.errors import (
     TransactionLost,
     raise_if_time_limit,
 )
-from raftsql_driver.failover.retries import ClusterState, StatementResult, write
+from raftsql_driver.failover.retries import ClusterView, StatementResult, write
 from raftsql_driver.sql.conversion import Chunk
 from raftsql_driver.steps import Pause, Steps
-from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.remote import TransactionClient
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 
@@ -66,7 +66,7 @@ class SpooledChunks:
 
 
 def write_all(
-    state: ClusterState,
+    state: ClusterView,
     chunks: SpooledChunks,
     make_run: Callable[[bytes], Run],
     next_deadline: Callable[[], float],
@@ -89,12 +89,12 @@ def write_all(
 
 
 def _write_in_transaction(
-    state: ClusterState,
+    state: ClusterView,
     chunks: Iterable[Chunk],
     make_run: Callable[[bytes], Run],
     next_deadline: Callable[[], float],
 ) -> Steps[StatementResult]:
-    transaction = RemoteTransaction(state, Begin.IMMEDIATE)
+    transaction = TransactionClient(state, Begin.IMMEDIATE)
     transaction.transcript.discard("executemany() repeats its own transaction")
     results: list[Done] = []
     rows_sent = 0

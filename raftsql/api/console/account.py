@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from raftsql.api.common.errors import HttpError, as_http_error
 from raftsql.api.common.messages import JsonResponse
-from raftsql.api.console.logins import MAX_LOGIN_SECONDS, Login
+from raftsql.api.console.logins import MAX_LOGIN_SECONDS, BrowserLogin
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.auth.authenticator import AuthError, Caller
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, QUERY_FUNCTIONS
@@ -26,7 +26,7 @@ FUNCTIONS: Final = sorted(
 """The SQL functions that the editor suggests."""
 
 
-class Credentials(msgspec.Struct):
+class LoginForm(msgspec.Struct):
     user: str
     password: str
 
@@ -92,7 +92,7 @@ async def me(request: ConsoleRequest) -> Response:
     return JsonResponse(_describe(request, request.login))
 
 
-def _describe(request: ConsoleRequest, login: Login) -> dict[str, object]:
+def _describe(request: ConsoleRequest, login: BrowserLogin) -> dict[str, object]:
     host = request.console.host
     user = host.authenticator.user_of(login.caller)
     return {

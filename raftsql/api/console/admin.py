@@ -22,7 +22,7 @@ from raftsql.api.common.messages import (
     StreamedResponse,
     while_connected,
 )
-from raftsql.api.console.logins import Login
+from raftsql.api.console.logins import BrowserLogin
 from raftsql.api.console.schema import SCHEMA_QUERIES
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.status import printable_line
@@ -182,7 +182,7 @@ async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
 
 
 async def _file(
-    first: Any, parts: AsyncGenerator[Any, None], login: Login
+    first: Any, parts: AsyncGenerator[Any, None], login: BrowserLogin
 ) -> AsyncGenerator[bytes, None]:
     yield first.data
     try:

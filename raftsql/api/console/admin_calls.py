@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from raftsql.api.common.errors import busy
 from raftsql.auth.authenticator import Authenticator, Caller
-from raftsql.net.calls import Call
-from raftsql.net.listener import Connection
+from raftsql.net.calls import GrpcCall
+from raftsql.net.listener import AcceptedConnection
 
 MAX_CALLS: Final = 4
 """Maximum number of concurrent admin calls from the console on one node."""
@@ -58,5 +58,7 @@ class AdminCalls:
                 call.authorize()
                 yield response
 
-    def _call(self, name: str, caller: Caller | None, peer: str) -> Call:
-        return Call(self._authenticator, f"/raftsql.v1.Admin/{name}", Connection(peer), caller)
+    def _call(self, name: str, caller: Caller | None, peer: str) -> GrpcCall:
+        return GrpcCall(
+            self._authenticator, f"/raftsql.v1.Admin/{name}", AcceptedConnection(peer), caller
+        )

@@ -1,9 +1,9 @@
 """The console's routes, their access checks, and its static files.
 
-Each `Route` declares the role that it requires, and its handler runs only if the login's user has
-that role. To prevent cross-site request forgery (CSRF), every request other than a GET must carry a
-custom header that other sites cannot send. If the request has an Origin header, the origin must
-match this host.
+Each `ConsoleRoute` declares the role that it requires, and its handler runs only if the login's
+user has that role. To prevent cross-site request forgery (CSRF), every request other than a GET
+must carry a custom header that other sites cannot send. If the request has an Origin header, the
+origin must match this host.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ async def static(request: ConsoleRequest) -> Response:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class ConsoleRoute:
     method: str
     path: str
     role: Role | None
@@ -86,34 +86,34 @@ class Route:
 PUBLIC, USER, ADMIN = None, Role.NONE, Role.ADMIN
 
 ROUTES: Final = (
-    Route("GET", "/", PUBLIC, static),
-    Route("GET", "/static/{name}", PUBLIC, static),
-    Route("POST", "/api/login", PUBLIC, account.log_in, account.Credentials, MAX_LOGIN_BYTES),
-    Route("GET", "/api/me", PUBLIC, account.me),
-    Route("POST", "/api/logout", USER, account.log_out),
-    Route("GET", "/api/events", USER, events.events),
-    Route("GET", "/api/timeline", USER, events.timeline),
-    Route("POST", "/api/query", USER, sql.run, sql.QueryOptions),
-    Route("DELETE", "/api/query/{id}", USER, sql.cancel),
-    Route("POST", "/api/transactions", USER, sql.begin),
-    Route("POST", "/api/transactions/{id}/commit", USER, sql.commit),
-    Route("POST", "/api/transactions/{id}/rollback", USER, sql.rollback),
-    Route("POST", "/api/export", USER, sql.export, sql.ExportOptions),
-    Route("POST", "/api/check", USER, sql.check, sql.QueryOptions),
-    Route("POST", "/api/plan", USER, sql.explain, sql.QueryOptions),
-    Route("GET", "/api/schema", USER, schema.schema),
-    Route("GET", "/api/table", USER, schema.table),
-    Route("POST", "/api/actions/transfer", ADMIN, admin.transfer, admin.MemberBody),
-    Route("POST", "/api/actions/promote", ADMIN, admin.promote, admin.MemberBody),
-    Route("POST", "/api/actions/remove", ADMIN, admin.remove, admin.MemberBody),
-    Route("POST", "/api/actions/unlock", ADMIN, admin.unlock, admin.UnlockBody),
-    Route("POST", "/api/actions/compact", ADMIN, admin.compact),
-    Route("POST", "/api/actions/verify", ADMIN, admin.verify),
-    Route("POST", "/api/actions/reset-statements", ADMIN, admin.reset_statements),
-    Route("GET", "/api/statements", ADMIN, admin.statements),
-    Route("GET", "/api/activity", ADMIN, admin.activity),
-    Route("GET", "/api/backup", ADMIN, admin.backup),
-    Route("GET", "/api/archive", ADMIN, admin.archive),
+    ConsoleRoute("GET", "/", PUBLIC, static),
+    ConsoleRoute("GET", "/static/{name}", PUBLIC, static),
+    ConsoleRoute("POST", "/api/login", PUBLIC, account.log_in, account.LoginForm, MAX_LOGIN_BYTES),
+    ConsoleRoute("GET", "/api/me", PUBLIC, account.me),
+    ConsoleRoute("POST", "/api/logout", USER, account.log_out),
+    ConsoleRoute("GET", "/api/events", USER, events.events),
+    ConsoleRoute("GET", "/api/timeline", USER, events.timeline),
+    ConsoleRoute("POST", "/api/query", USER, sql.run, sql.QueryOptions),
+    ConsoleRoute("DELETE", "/api/query/{id}", USER, sql.cancel),
+    ConsoleRoute("POST", "/api/transactions", USER, sql.begin),
+    ConsoleRoute("POST", "/api/transactions/{id}/commit", USER, sql.commit),
+    ConsoleRoute("POST", "/api/transactions/{id}/rollback", USER, sql.rollback),
+    ConsoleRoute("POST", "/api/export", USER, sql.export, sql.ExportOptions),
+    ConsoleRoute("POST", "/api/check", USER, sql.check, sql.QueryOptions),
+    ConsoleRoute("POST", "/api/plan", USER, sql.explain, sql.QueryOptions),
+    ConsoleRoute("GET", "/api/schema", USER, schema.schema),
+    ConsoleRoute("GET", "/api/table", USER, schema.table),
+    ConsoleRoute("POST", "/api/actions/transfer", ADMIN, admin.transfer, admin.MemberBody),
+    ConsoleRoute("POST", "/api/actions/promote", ADMIN, admin.promote, admin.MemberBody),
+    ConsoleRoute("POST", "/api/actions/remove", ADMIN, admin.remove, admin.MemberBody),
+    ConsoleRoute("POST", "/api/actions/unlock", ADMIN, admin.unlock, admin.UnlockBody),
+    ConsoleRoute("POST", "/api/actions/compact", ADMIN, admin.compact),
+    ConsoleRoute("POST", "/api/actions/verify", ADMIN, admin.verify),
+    ConsoleRoute("POST", "/api/actions/reset-statements", ADMIN, admin.reset_statements),
+    ConsoleRoute("GET", "/api/statements", ADMIN, admin.statements),
+    ConsoleRoute("GET", "/api/activity", ADMIN, admin.activity),
+    ConsoleRoute("GET", "/api/backup", ADMIN, admin.backup),
+    ConsoleRoute("GET", "/api/archive", ADMIN, admin.archive),
 )
 
 
@@ -128,7 +128,7 @@ def mount(console: Console) -> routing.Mount:
     return routing.Mount("/console", app=SecurityHeaders(app))
 
 
-def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Response]]:
+def endpoint(console: Console, route: ConsoleRoute) -> Callable[[Request], Awaitable[Response]]:
     """Wrap a route's handler with the host, CSRF and permission checks."""
 
     async def serve(http: Request) -> Response:
@@ -185,7 +185,7 @@ def _check_csrf_headers(request: Request) -> None:
         raise HttpError(403, "csrf", "the Content-Type must be application/json")
 
 
-async def _body(receive: Receive, route: Route, memory: MemoryCharge | None) -> Any:
+async def _body(receive: Receive, route: ConsoleRoute, memory: MemoryCharge | None) -> Any:
     reserve = None if memory is None else memory.add
     try:
         async with asyncio.timeout(BODY_SECONDS):

@@ -36,7 +36,7 @@ class Cancelable(Protocol):
     def cancel(self) -> None: ...
 
 
-class Login:
+class BrowserLogin:
     """A logged-in browser, with its running queries and open transactions."""
 
     def __init__(
@@ -126,13 +126,13 @@ class Logins:
         self._sessions = sessions
         self._clock = clock
         self._idle_seconds = idle_seconds
-        self._logins: dict[bytes, Login] = {}
+        self._logins: dict[bytes, BrowserLogin] = {}
         """The logins by key, from least to most recently used."""
 
     def __len__(self) -> int:
         return len(self._logins)
 
-    async def begin(self, caller: Caller | None) -> tuple[str, Login]:
+    async def begin(self, caller: Caller | None) -> tuple[str, BrowserLogin]:
         """Create a login, and return it with its cookie. Only a hash of the cookie is stored."""
         name = "" if caller is None else caller.name
         user_logins = [login for login in self._logins.values() if login.user_name == name]
@@ -140,11 +140,11 @@ class Logins:
             # Close the user's least recently used login, or another user's if this user has none.
             await self.end(next(iter(user_logins or self._logins.values())))
         cookie = secrets.token_urlsafe(32)
-        login = Login(_hashed(cookie), caller, self._sessions, self._clock())
+        login = BrowserLogin(_hashed(cookie), caller, self._sessions, self._clock())
         self._logins[login.key] = login
         return cookie, login
 
-    def find(self, cookie: str) -> Login | None:
+    def find(self, cookie: str) -> BrowserLogin | None:
         """Return the login that `cookie` identifies, and mark the login as used.
 
         Return None if the cookie is not valid.
@@ -156,7 +156,7 @@ class Logins:
         self._logins[login.key] = self._logins.pop(login.key)
         return login
 
-    def _has_expired(self, login: Login) -> bool:
+    def _has_expired(self, login: BrowserLogin) -> bool:
         now = self._clock()
         return (
             now - login.touched > self._idle_seconds
@@ -164,7 +164,7 @@ class Logins:
             or not self.has_user(login)
         )
 
-    async def end(self, login: Login) -> None:
+    async def end(self, login: BrowserLogin) -> None:
         self._logins.pop(login.key, None)
         await login.end()
 
@@ -176,7 +176,7 @@ class Logins:
             if self._has_expired(login):
                 await self.end(login)
 
-    def has_user(self, login: Login) -> bool:
+    def has_user(self, login: BrowserLogin) -> bool:
         """Return whether the login's user still exists and has not changed their password."""
         # An anonymous login is valid only while authentication is disabled, and vice versa.
         is_user = login.caller is not None

@@ -25,7 +25,7 @@ import grpc.aio
 import msgspec
 
 from raftsql.api.common.errors import as_http_error
-from raftsql.api.console.logins import Login, Logins
+from raftsql.api.console.logins import BrowserLogin, Logins
 from raftsql.api.console.preview import live_table
 from raftsql.api.host import Host
 from raftsql.api.redaction import redact_status
@@ -293,7 +293,7 @@ MAX_EVENTS: Final = 200
 MAX_EVENT_LENGTH: Final = 500
 
 
-class Listener:
+class Subscriber:
     """The pending updates for one event stream: the latest cluster state and any unsent timeline
     events."""
 
@@ -314,7 +314,7 @@ class Monitor:
         self._logins = logins
         self._poller = StatusPoller(host)
         self.events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
-        self.listeners: set[Listener] = set()
+        self.listeners: set[Subscriber] = set()
         self._has_listener = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._leader = (NO_NODE, 0)
@@ -428,7 +428,7 @@ class Monitor:
                 self.record("alert", f"resolved: {text}")
         self._alerts = active
 
-    async def _follow_table(self, listener: Listener, login: Login, table: str) -> None:
+    async def _follow_table(self, listener: Subscriber, login: BrowserLogin, table: str) -> None:
         """Send a table's first rows to a listener whenever the table changes."""
 
         def send(content: dict[str, Any]) -> None:
@@ -441,9 +441,9 @@ class Monitor:
         except Exception as error:
             send({"error": as_http_error(error).as_json()})
 
-    async def listen(self, login: Login, table: str = "") -> AsyncGenerator[bytes, None]:
+    async def listen(self, login: BrowserLogin, table: str = "") -> AsyncGenerator[bytes, None]:
         """Yield server-sent events until the login closes, including rows of `table` if given."""
-        listener = Listener(login.caller)
+        listener = Subscriber(login.caller)
         self.listeners.add(listener)
         self._has_listener.set()
         login.listeners.add(listener.changed)

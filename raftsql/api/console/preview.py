@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftsql.api.common.errors import HttpError
 from raftsql.api.console import results
-from raftsql.api.console.logins import Login
+from raftsql.api.console.logins import BrowserLogin
 from raftsql.session.sql.session import SqlSession
 from raftsql_common.tokens import quoted
 from raftsql_driver.errors import (
@@ -33,7 +33,7 @@ LIVE_SHARE: Final = 0.1
 TIMEOUT_SECONDS: Final = 10.0
 
 
-async def live_table(login: Login, name: str) -> AsyncGenerator[dict[str, Any], None]:
+async def live_table(login: BrowserLogin, name: str) -> AsyncGenerator[dict[str, Any], None]:
     """Yield a preview of a table immediately, and again after every change to the table."""
     async with login.lend() as session:
         await session.watch(name).begin()

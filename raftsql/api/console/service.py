@@ -12,7 +12,7 @@ from starlette.requests import Request
 from raftsql.api.common.errors import HttpError
 from raftsql.api.common.messages import client_address
 from raftsql.api.console.admin_calls import AdminCalls
-from raftsql.api.console.logins import Login, Logins
+from raftsql.api.console.logins import BrowserLogin, Logins
 from raftsql.api.console.monitor import Monitor
 from raftsql.api.host import Host
 from raftsql.util.jobs import Job
@@ -62,12 +62,12 @@ class ConsoleRequest:
     console: Console
     http: Request
     cookie: str
-    optional_login: Login | None
+    optional_login: BrowserLogin | None
     """The login that the cookie identifies, or None if the cookie is missing or invalid."""
     body: Any = None
 
     @property
-    def login(self) -> Login:
+    def login(self) -> BrowserLogin:
         """The request's login. Raises an HttpError with status 401 if there is none."""
         if self.optional_login is not None:
             return self.optional_login

@@ -35,8 +35,8 @@ from raftsql.session.sql.results import Rows, RowStream
 from raftsql.session.sql.session import SqlSession
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
+    DeterminismMode,
     Deterministic,
-    Mode,
     Pinned,
     Rejected,
     StatementKind,
@@ -272,7 +272,7 @@ async def check(request: ConsoleRequest) -> Response:
     For each statement, return the validation status and the ranges of SQL text that caused the
     status.
     """
-    sql, mode = request.body.sql, Mode(request.console.host.settings.nondeterminism)
+    sql, mode = request.body.sql, DeterminismMode(request.console.host.settings.nondeterminism)
     if len(sql) > MAX_VALIDATED_LENGTH:
         raise HttpError(
             413,
@@ -284,7 +284,7 @@ async def check(request: ConsoleRequest) -> Response:
     return JsonResponse({"statements": validated})
 
 
-def validate_script(sql: str, mode: Mode) -> list[dict[str, Any]]:
+def validate_script(sql: str, mode: DeterminismMode) -> list[dict[str, Any]]:
     validated = []
     for statement in islice(split(sql), MAX_VALIDATED_STATEMENTS):
         info = statement_info(statement.text, mode)
@@ -357,7 +357,7 @@ async def explain(request: ConsoleRequest) -> Response:
         if error.position >= 0:
             error.position -= len(prefix)
         http_error = locate_error(statement, error)
-        mode = Mode(console.host.settings.nondeterminism)
+        mode = DeterminismMode(console.host.settings.nondeterminism)
         info = await _parse(request, statement.text, lambda text: statement_info(text, mode))
         if http_error.status == 400 and isinstance(info.validation, Rejected):
             # Rebuild the message, because the node's line and column include the prefix.

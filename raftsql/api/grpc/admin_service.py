@@ -32,11 +32,11 @@ from raftsql.net.messages import to_message
 from raftsql.raft.membership import DemoteMember, MemberChange, PromoteMember, RemoveMember
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.database import MAX_HAND_OVER_SECONDS, Database, RequestError, TransferFailed
-from raftsql.session.activity import ActivityMonitor, State
+from raftsql.session.activity import ActivityMonitor, ActivityState
 from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
-from raftsql.sql.classify import Mode
-from raftsql_common.backup_label import Origin
+from raftsql.sql.classify import DeterminismMode
+from raftsql_common.backup_label import BackupOrigin
 from raftsql_common.frames import decode_rows
 from raftsql_proto import admin_pb2
 
@@ -105,7 +105,7 @@ class AdminService(LeaderService):
         self._file_transfer: FileTransfer | None = None
         self.backups: Backups | None = None
         """The component that creates backups, or None until the node has joined a cluster."""
-        self._origin = Origin()
+        self._origin = BackupOrigin()
         self._restores: Restores | None = None
         self.complete_verifications = 0
         self._verified: dict[str, Any] | None = None
@@ -117,7 +117,11 @@ class AdminService(LeaderService):
         """Given a change and the request's `force`, returns the context in which to make it."""
 
     def attach(
-        self, database: Database, file_transfer: FileTransfer, mode: Mode, origin: Origin
+        self,
+        database: Database,
+        file_transfer: FileTransfer,
+        mode: DeterminismMode,
+        origin: BackupOrigin,
     ) -> None:
         """Enable all methods. Call this once the node has joined a cluster."""
         self._database = database
@@ -267,10 +271,10 @@ class AdminService(LeaderService):
         holder = self._describe().write_lock_holder
         wanted = number or (holder and holder.transaction)
         activity = next((each for each in self._monitor.activities() if each.id == wanted), None)
-        if activity is None or activity.state is State.COMMITTING:
+        if activity is None or activity.state is ActivityState.COMMITTING:
             return admin_pb2.UnlockResponse()
         self._monitor.cancel(activity)
-        if activity.state is State.LOCKING:
+        if activity.state is ActivityState.LOCKING:
             return to_message(admin_pb2.UnlockResponse, {"rolled_back": holder})
         (canceled,) = await self._reporter().activities([activity])
         return admin_pb2.UnlockResponse(canceled=canceled)

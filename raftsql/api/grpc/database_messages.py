@@ -121,7 +121,7 @@ def encode_rows(kind: type[Response], rows: Rows) -> bytes:
 # Errors.
 
 
-class Status(NamedTuple):
+class CallStatus(NamedTuple):
     """The status of a failed call, in the form of the arguments to `ServicerContext.abort`."""
 
     code: StatusCode
@@ -158,7 +158,7 @@ STATUS_CODES: Final = {
 }
 
 
-def status_of(error: errors.Error | CallRejected) -> Status:
+def status_of(error: errors.Error | CallRejected) -> CallStatus:
     """Return the status for an error of the driver, or for a request that was never sent."""
     trailers = [("raftsql-outcome", _outcome_of(error))]
     if isinstance(error, CallRejected):
@@ -169,7 +169,7 @@ def status_of(error: errors.Error | CallRejected) -> Status:
             trailers.append(("sqlite-error-code", str(sqlite_code)))
             trailers.append(("sqlite-error-name", error.sqlite_errorname))
     details = str(error).encode(errors="replace")[:MAX_DETAILS_BYTES].decode(errors="ignore")
-    return Status(code, details, tuple(trailers))
+    return CallStatus(code, details, tuple(trailers))
 
 
 def _outcome_of(error: Exception) -> str:

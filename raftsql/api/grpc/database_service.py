@@ -20,7 +20,7 @@ from raftsql.session.admission import Admission
 from raftsql.session.sql.limits import MemoryCharge
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession
-from raftsql.sql.admission import InvalidValue
+from raftsql.sql.admission import RejectedValue
 from raftsql.sql.classify import StatementKind
 from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.embedded import Prepared
@@ -103,7 +103,7 @@ class DatabaseService:
         encoded = messages.encode_single(request)
         try:
             kind = self._admission.cache.get(request.sql).kind
-        except InvalidValue as error:
+        except RejectedValue as error:
             raise messages.InvalidRequest(str(error)) from None
         if kind not in _NEVER_WRITES:
             raise messages.InvalidRequest("Query is read-only; use Execute for this statement")

@@ -19,11 +19,11 @@ import msgspec
 
 from raftsql.auth import authenticator as auth
 from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, AuthError, Caller, CallRejected
-from raftsql.auth.secret import DecryptionError
+from raftsql.auth.secret import WrongSecret
 from raftsql.cluster.leader_proxy import (
     LeaderService,
 )
-from raftsql.net.calls import CALL, Call, Context
+from raftsql.net.calls import CALL, Context, GrpcCall
 from raftsql.net.dialer import Dialer
 from raftsql.replica.database import Database, Preemption, RequestError
 from raftsql.sql.access import (
@@ -229,7 +229,7 @@ class UsersService(LeaderService):
 
         return await self.lead(context, "ImportUsers", request, replace, CHANGE_SECONDS)
 
-    def _check_is_admin_of_main(self, call: Call) -> None:
+    def _check_is_admin_of_main(self, call: GrpcCall) -> None:
         call.authorize()
         user = self._authenticator.user_of(call.caller)
         if user is not None and self._authenticator.database != MAIN and not user.inherited:
@@ -241,7 +241,7 @@ class UsersService(LeaderService):
     def _verifier_of(self, user: User) -> bytes | None:
         try:
             return self._authenticator.secret.decrypt(user.secret, user.name)
-        except DecryptionError:
+        except WrongSecret:
             return None
 
     def _account_of(self, account: users_pb2.Account) -> Account:
@@ -259,7 +259,7 @@ class UsersService(LeaderService):
         tables = {table: _role(role) for table, role in sorted(account.tables.items())}
         return Account(name, secret, _role(account.role), tables)
 
-    def _check_may_change(self, request: users_pb2.ChangeRequest, call: Call) -> None:
+    def _check_may_change(self, request: users_pb2.ChangeRequest, call: GrpcCall) -> None:
         """Raise CallRejected unless the caller is an admin, is changing their own password, or may
         create the first user."""
         if call.caller is None:
@@ -267,7 +267,7 @@ class UsersService(LeaderService):
         elif not (request.WhichOneof("action") == "password" and request.user == call.caller.name):
             self._authenticator.check_role(call.caller, Role.ADMIN)
 
-    async def _propose(self, change: AnyChange, call: Call) -> users_pb2.ChangeResponse:
+    async def _propose(self, change: AnyChange, call: GrpcCall) -> users_pb2.ChangeResponse:
         """Propose a change to the users.
 
         If a transaction blocks an administrator's change for `ABORT_AFTER_SECONDS`, roll the
@@ -334,7 +334,7 @@ class UsersService(LeaderService):
             raise CallRejected(problem)
         return await self._authenticator.hashed(name, password)
 
-    def _check_may_create_first_user(self, call: Call) -> None:
+    def _check_may_create_first_user(self, call: GrpcCall) -> None:
         """Raise CallRejected unless the client runs on a node's machine.
 
         If a follower has forwarded the call, the follower has already checked its client. However,

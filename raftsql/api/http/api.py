@@ -20,7 +20,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
-from raftsql.api.common.errors import ErrorResponse, HttpError, as_http_error, error_body
+from raftsql.api.common.errors import ErrorBody, HttpError, as_http_error, error_body
 from raftsql.api.common.messages import (
     JsonResponse,
     check_host,
@@ -29,7 +29,7 @@ from raftsql.api.common.messages import (
 )
 from raftsql.api.host import Host
 from raftsql.api.http import hrana, query
-from raftsql.api.http.exchange import Exchange
+from raftsql.api.http.exchange import HttpExchange
 from raftsql.net.http_connections import mark_authenticated
 from raftsql.util.jobs import Job
 from raftsql_driver.errors import Error
@@ -42,7 +42,7 @@ SUPERVISE_SECONDS: Final = 1.0
 class Endpoint(NamedTuple):
     """An endpoint: its handler, the types of its request and responses, and its description."""
 
-    serve: Callable[[Exchange, Any], Awaitable[ASGIApp]]
+    serve: Callable[[HttpExchange, Any], Awaitable[ASGIApp]]
     body: Any
     responses: tuple[Any, ...]
     summary: str
@@ -66,7 +66,7 @@ STATEMENTS: Final = Endpoint(
 ENDPOINTS: Final = {
     "/query": Endpoint(
         query.query,
-        query.Query | list[query.Query],
+        query.JsonStatement | list[query.JsonStatement],
         (query.QueryResult, query.QueryResults),
         "Run one statement, or a list of statements as one transaction",
     ),
@@ -94,7 +94,7 @@ class Api:
     """SQL over HTTP on one node, from `start` to `close`."""
 
     def __init__(self, server: Host) -> None:
-        self.running: set[Exchange] = set()
+        self.running: set[HttpExchange] = set()
         self.ended = asyncio.Event()
         self.sessions = server.sql_sessions
         self._server = server
@@ -129,7 +129,7 @@ class Api:
         return JsonResponse(description() | ({"servers": [{"url": prefix}]} if prefix else {}))
 
     async def _serve(self, endpoint: Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
-        exchange = Exchange(self.sessions, self.node_id, self.ended, scope, receive)
+        exchange = HttpExchange(self.sessions, self.node_id, self.ended, scope, receive)
         self.running.add(exchange)
         try:
             try:
@@ -145,7 +145,7 @@ class Api:
         finally:
             exchange.memory.release()
 
-    async def _respond(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
+    async def _respond(self, exchange: HttpExchange, endpoint: Endpoint) -> ASGIApp:
         """Authenticate the caller before the body is read, and run the request."""
         scope = exchange.scope
         headers = exchange.headers
@@ -224,7 +224,7 @@ def description() -> dict[str, Any]:
     types = [
         kind for endpoint in ENDPOINTS.values() for kind in (endpoint.body, *endpoint.responses)
     ]
-    types.append(ErrorResponse)
+    types.append(ErrorBody)
     reference = "#/components/schemas/{name}"
     schemas, components = msgspec.json.schema_components(types, ref_template=reference)
     schema_of = dict(zip(types, schemas, strict=True))
@@ -256,6 +256,6 @@ def _operation(endpoint: Endpoint, schema_of: Mapping[Any, Any]) -> dict[str, An
         operation["parameters"] = [{"name": name, **text} for name in endpoint.parameters]
     operation["responses"] = {
         "200": response("Success", *endpoint.responses),
-        "default": response("The request failed as a whole", ErrorResponse),
+        "default": response("The request failed as a whole", ErrorBody),
     }
     return operation

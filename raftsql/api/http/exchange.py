@@ -27,7 +27,7 @@ from raftsql.util.jobs import spawn
 from raftsql_driver import errors
 
 
-class Exchange:
+class HttpExchange:
     """The state of one running HTTP request."""
 
     def __init__(

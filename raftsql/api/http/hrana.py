@@ -19,7 +19,7 @@ from starlette.types import ASGIApp
 
 from raftsql.api.common.errors import HttpError, bad_request, error_body
 from raftsql.api.common.messages import JsonResponse, StreamedResponse, decode_blob, json_line
-from raftsql.api.http.exchange import Exchange, json_array
+from raftsql.api.http.exchange import HttpExchange, json_array
 from raftsql.session.sql.limits import check_statement_count
 from raftsql.session.sql.results import Summary
 from raftsql.session.sql.session import SqlSession
@@ -313,7 +313,7 @@ def stateless_baton(rowid: int, changes: int, total: int) -> str:
     return f"{STATELESS}.{rowid}.{changes}.{total}" if total else STATELESS
 
 
-def _take_session(exchange: Exchange, baton: str | None) -> SqlSession:
+def _take_session(exchange: HttpExchange, baton: str | None) -> SqlSession:
     """Consume a baton and return its session. If `baton` is None or stateless, open a session."""
     if baton is None or baton.startswith(STATELESS):
         counters = baton_counters(baton or STATELESS)
@@ -345,7 +345,7 @@ class PipelineResponse(msgspec.Struct):
     results: list[dict[str, Any]]
 
 
-async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
+async def pipeline(exchange: HttpExchange, body: PipelineBody) -> ASGIApp:
     """Run the requests of a pipeline in order. Each request succeeds or fails independently."""
     body.check()
     session = _take_session(exchange, body.baton)
@@ -363,7 +363,7 @@ async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
     return JsonResponse(PipelineResponse(baton, None, results))
 
 
-async def _run(exchange: Exchange, session: SqlSession, requests: list[Request]) -> list[Any]:
+async def _run(exchange: HttpExchange, session: SqlSession, requests: list[Request]) -> list[Any]:
     results = []
     for request in requests:
         kind = request.__struct_config__.tag
@@ -376,7 +376,7 @@ async def _run(exchange: Exchange, session: SqlSession, requests: list[Request])
     return results
 
 
-async def _handle(exchange: Exchange, session: SqlSession, request: Request) -> dict[str, Any]:
+async def _handle(exchange: HttpExchange, session: SqlSession, request: Request) -> dict[str, Any]:
     match request:
         case Execute():
             return {"result": await _execute(exchange, session, request.stmt)}
@@ -403,7 +403,7 @@ async def _handle(exchange: Exchange, session: SqlSession, request: Request) -> 
     return {}
 
 
-async def _execute(exchange: Exchange, session: SqlSession, statement: Stmt) -> dict[str, Any]:
+async def _execute(exchange: HttpExchange, session: SqlSession, statement: Stmt) -> dict[str, Any]:
     prepared = await _prepare(session, statement)
     if statement.want_rows is False:
         async with await session.stream(prepared) as rows:
@@ -414,7 +414,7 @@ async def _execute(exchange: Exchange, session: SqlSession, statement: Stmt) -> 
     return {"cols": _columns(summary), "rows": json_array(chunks)} | _effects(summary)
 
 
-async def _batch(exchange: Exchange, session: SqlSession, steps: list[Step]) -> dict[str, Any]:
+async def _batch(exchange: HttpExchange, session: SqlSession, steps: list[Step]) -> dict[str, Any]:
     results: list[Any] = []
     failures: list[Any] = []
     succeeded: list[bool] = []
@@ -510,7 +510,7 @@ def _returning_query(sql: str) -> str:
 # Cursors.
 
 
-async def cursor(exchange: Exchange, body: CursorBody) -> ASGIApp:
+async def cursor(exchange: HttpExchange, body: CursorBody) -> ASGIApp:
     """Run a batch, and stream its rows as they are read."""
     body.check()
     store = exchange.sessions.store

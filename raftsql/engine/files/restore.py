@@ -44,7 +44,7 @@ from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
-from raftsql.sql.classify import Mode, StatementKind
+from raftsql.sql.classify import DeterminismMode, StatementKind
 from raftsql_common.backup_label import NewerBackup, read_label, remove_label
 from raftsql_common.file_header import (
     FILE_HEADER_BYTES,
@@ -133,7 +133,7 @@ class InspectionCanceled(Exception):
 def inspect(
     path: Path,
     *,
-    mode: Mode = Mode.PINNED,
+    mode: DeterminismMode = DeterminismMode.PINNED,
     expired: Callable[[], bool] | None = None,
     on_schema_valid: Callable[[], None] | None = None,
 ) -> list[RestoreProblem]:
@@ -229,7 +229,9 @@ def _authorize_inspection(
     return OK if allowed else DENY
 
 
-def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[RestoreProblem]:
+def _schema_problems(
+    connection: apsw.Connection, mode: DeterminismMode
+) -> Iterator[RestoreProblem]:
     try:
         rows: list[Any] = connection.execute(
             "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY rowid"
@@ -249,7 +251,7 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             yield RestoreProblem(name or "file", message)
 
 
-def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:
+def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: DeterminismMode) -> str | None:
     if not all(isinstance(value, str) for value in (kind, name, table)):
         return "its schema entry is corrupted"
     if any(each.lower().startswith(INTERNAL_PREFIX) for each in (name, table)):

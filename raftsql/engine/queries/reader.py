@@ -127,7 +127,7 @@ class PageLimits(msgspec.Struct, frozen=True):
     expired: Expired | None = None
 
 
-class Page(msgspec.Struct, frozen=True):
+class RowPage(msgspec.Struct, frozen=True):
     """A batch of consecutive rows of a result."""
 
     columns: list[Column]
@@ -163,7 +163,7 @@ class LocalCursor(ServerCursor):
         self._rows: Iterator[Row] = chain(prefetched, cursor)
         """The prefetched rows, followed by the rest of the cursor."""
 
-    def fill(self, limits: PageLimits) -> Page:
+    def fill(self, limits: PageLimits) -> RowPage:
         """Encode rows until the page is full. A page may exceed the size limit by one row."""
         max_rows, max_bytes = limits.max_rows, limits.max_bytes
         buffer = bytearray(_ARRAY.size)
@@ -179,15 +179,15 @@ class LocalCursor(ServerCursor):
                     more = self
                 break
         _ARRAY.pack_into(buffer, 0, _ARRAY_MARKER, length)
-        return Page(self._columns, bytes(buffer), length, more)
+        return RowPage(self._columns, bytes(buffer), length, more)
 
     def close(self) -> None:
         self._cursor.close(force=True)
 
 
-def cursor_of(page: Page | Failed | None) -> ServerCursor | None:
+def cursor_of(page: RowPage | Failed | None) -> ServerCursor | None:
     """Return the cursor of a result that has more rows."""
-    return page.more if isinstance(page, Page) else None
+    return page.more if isinstance(page, RowPage) else None
 
 
 class Reader:
@@ -343,7 +343,7 @@ class Reader:
         counters: ConnectionCounters,
         limits: PageLimits,
         permissions: Permissions | None = None,
-    ) -> Page | Failed:
+    ) -> RowPage | Failed:
         """Run a query and return its first page. If `permissions` is None, all tables are readable.
 
         This method opens a read view, so call `end_transaction` when the result has been read.
@@ -378,7 +378,7 @@ class Reader:
 
     def _first_restricted(
         self, permissions: Permissions, sql: str, parameters: Parameters, limits: PageLimits
-    ) -> Page | Failed:
+    ) -> RowPage | Failed:
         """Run a query with table-level permission checks, and return its first page.
 
         SQLite reports the tables of a query to the authorizer only while it compiles the query. The
@@ -406,7 +406,7 @@ class Reader:
 
     def _execute(
         self, sql: str, parameters: Parameters, limits: PageLimits, *, schema_is_fixed: bool = False
-    ) -> Page | Failed | None:
+    ) -> RowPage | Failed | None:
         """Run a query.
 
         If the result columns may be stale, return None to make the caller run it again.
@@ -415,7 +415,7 @@ class Reader:
         self._compiled = self._described = False
         self._readable.clear()
         cursor: apsw.Cursor | None = None
-        page: Page | None = None
+        page: RowPage | None = None
         shows_schema = sql not in self._columns_by_text and _may_show_schema(sql)
         try:
             if shows_schema and "_check" in sql.lower():
@@ -472,7 +472,7 @@ class Reader:
         columns = self._columns_by_text[self._text] = _columns(described)
         return columns
 
-    def next(self, cursor: LocalCursor, limits: PageLimits) -> Page | Failed:
+    def next(self, cursor: LocalCursor, limits: PageLimits) -> RowPage | Failed:
         """Return the next page of a query."""
         self._expired = limits.expired
         try:
@@ -568,14 +568,16 @@ def _columns(described: Described) -> list[Column]:
     return [Column(name, declared) for name, declared in described]
 
 
-def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: PageLimits) -> Page:
+def _first_page(
+    sql: str, columns: list[Column], cursor: apsw.Cursor, limits: PageLimits
+) -> RowPage:
     """Return the first page. Most results have one row or none, and need no cursor."""
     row = next(cursor, None)
     if row is None:
-        return Page(columns, _NO_ROWS, 0, None)
+        return RowPage(columns, _NO_ROWS, 0, None)
     second = next(cursor, None)
     if second is None:
-        return Page(columns, _encode((row,)), 1, None)
+        return RowPage(columns, _encode((row,)), 1, None)
     return LocalCursor(sql, columns, cursor, (row, second)).fill(limits)
 
 

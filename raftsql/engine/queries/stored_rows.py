@@ -14,9 +14,9 @@ import msgspec
 
 from raftsql.engine.queries.reader import (
     LocalCursor,
-    Page,
     PageLimits,
     Reader,
+    RowPage,
     ServerCursor,
     cursor_of,
 )
@@ -52,7 +52,7 @@ class StorableCursor(ServerCursor):
         self._stored_pages += 1
         return len(record)
 
-    def next_page(self, limits: PageLimits) -> Page | Failed:
+    def next_page(self, limits: PageLimits) -> RowPage | Failed:
         """Return the client's next page. Raises OSError."""
         page: _StoredPage | Failed
         if self._stored_pages:
@@ -63,7 +63,7 @@ class StorableCursor(ServerCursor):
         if isinstance(page, Failed):
             return page
         has_more = self._stored_pages or self.needs_view
-        return Page(page.columns, page.rows, page.length, self if has_more else None)
+        return RowPage(page.columns, page.rows, page.length, self if has_more else None)
 
     def _run_query(self, limits: PageLimits) -> _StoredPage | Failed:
         page = self._reader.next(self._query, limits)

@@ -17,7 +17,7 @@ _ROLLBACK_TO: Final = Statement("ROLLBACK TO raftsql_request")
 _RELEASE: Final = Statement("RELEASE raftsql_request")
 
 
-class Transaction(Protocol):
+class EngineTransaction(Protocol):
     """An ordinary or concurrent transaction that has acquired the write lock at least once.
 
     The methods that take an `InlinePath` run on the event loop, and may raise `NeedsWriterThread`.
@@ -63,7 +63,7 @@ class Transaction(Protocol):
 
 
 def execute_script(
-    transaction: Transaction,
+    transaction: EngineTransaction,
     statements: Sequence[Statement | ExecuteMany],
     clock_ms: int,
     seed: Callable[[], int],

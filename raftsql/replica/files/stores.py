@@ -22,7 +22,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.files.restore import begin, finish_install, install
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.queries import temporary_files
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.raft.interface import DrivenNode, start_node
 from raftsql.raft.membership import Member, Membership, decode, first_membership_entry
 from raftsql.raft.messages import NO_NODE, HardState, Position
@@ -143,7 +143,7 @@ def bootstrap_branch(
 
 
 def open_node(
-    config: Config, stores: Stores, *, now: int, random_below: Callable[[int], int]
+    config: RaftConfig, stores: Stores, *, now: int, random_below: Callable[[int], int]
 ) -> DrivenNode:
     journal = stores.journal
     machine = stores.machine

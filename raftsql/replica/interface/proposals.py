@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from raftsql.engine.queries.reader import ConnectionCounters, Page
+from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, StatementOptions
@@ -32,7 +32,7 @@ class FutureReply:
         if not self.future.done():
             self.future.set_result((index, payload))
 
-    def page(self, page: Page, index: int, age_ms: int) -> None:
+    def page(self, page: RowPage, index: int, age_ms: int) -> None:
         if page.more is not None:
             page.more.close()
         self.result(page.rows, index)

@@ -11,7 +11,7 @@ from raftsql.replica.replica import Replica
 from raftsql.replica.requests import RequestError
 from raftsql.replica.transport import Transport
 from raftsql.replica.vacuum import VacuumStatus
-from raftsql.replica.vacuum_round import Finish, Start, VacuumRound
+from raftsql.replica.vacuum_round import Finish, StartPeer, VacuumRound
 from raftsql.sql.commands import Done, ErrorCode, Failed
 from raftsql.util.jobs import spawn
 
@@ -69,7 +69,7 @@ class Vacuums:
                 self._wake()
                 if isinstance(step, Finish):
                     return step
-                if isinstance(step, Start):
+                if isinstance(step, StartPeer):
                     await ask(step.node, start=True)
                 await asyncio.sleep(step.ms / 1000)
         finally:

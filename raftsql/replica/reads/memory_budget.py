@@ -34,7 +34,7 @@ SMALL_WORKER_BYTES: Final = 12 << 20
 
 
 @dataclass(eq=False, kw_only=True)
-class Usage:
+class WorkerUsage:
     """A worker's memory between its queries."""
 
     user: int = 0
@@ -59,7 +59,7 @@ class Usage:
         self.cache_bytes += size_bytes
 
 
-U = TypeVar("U", bound=Usage)
+U = TypeVar("U", bound=WorkerUsage)
 
 
 class MemoryBudget:
@@ -70,7 +70,7 @@ class MemoryBudget:
         self.max_workers = min(MAX_WORKERS, max_bytes // (PROCESS_BYTES + SMALL_WORKER_BYTES))
         self._large_cache_bytes = large_cache_bytes(max_bytes)
 
-    def cache_size(self, worker: Usage, workers: Iterable[Usage], busy: int) -> int:
+    def cache_size(self, worker: WorkerUsage, workers: Iterable[WorkerUsage], busy: int) -> int:
         """Return the size of the page cache for `worker`, which is one of `busy` busy workers."""
         large = _large(workers)
         needed = sum(each.memory_bytes for each in large) + busy * self._large_cache_bytes
@@ -98,7 +98,7 @@ class MemoryBudget:
                 room -= worker.cache_bytes
         return dropped
 
-    def _free_bytes(self, workers: Collection[Usage]) -> int:
+    def _free_bytes(self, workers: Collection[WorkerUsage]) -> int:
         # Workers beyond `max_workers` exist for running queries, and use the memory of those.
         processes = min(len(workers), self.max_workers) * PROCESS_BYTES
         return self.max_bytes - processes - sum(worker.memory_bytes for worker in workers)

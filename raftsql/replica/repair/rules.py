@@ -60,13 +60,13 @@ class Fault(Struct, frozen=True):
     """The nodes with other data, if a verification has put this node in the minority."""
 
 
-class Wait(Struct, frozen=True):
+class WaitAndRetry(Struct, frozen=True):
     """Call `next_action` again after a delay."""
 
     ms: int
 
 
-class Fetch(Struct, frozen=True):
+class FetchSnapshot(Struct, frozen=True):
     """Replace the database with a snapshot that includes entry `index`, fetched from `nodes`."""
 
     nodes: Sequence[NodeId]
@@ -77,10 +77,10 @@ class Reopen(Struct, frozen=True):
     """Save the repair record, and reopen the database."""
 
 
-Action: TypeAlias = Wait | Fetch | Reopen
+Action: TypeAlias = WaitAndRetry | FetchSnapshot | Reopen
 
 
-class Report(NamedTuple):
+class Comparison(NamedTuple):
     """The result of comparing the nodes' data at entry `position`."""
 
     position: int
@@ -193,7 +193,7 @@ class Repair:
     def _has_peers(self) -> bool:
         return any(member != self._node.id for member in self._node.membership.members)
 
-    def handle_report(self, report: Report) -> Fault | None:
+    def handle_report(self, report: Comparison) -> Fault | None:
         """Record the result of a comparison, and return the new fault that it implies, if any."""
         index = report.position
         machine = self._replica.io.machine
@@ -256,7 +256,7 @@ class Repair:
         chosen_at = max(choice.index if choice else 0, applied + 1)
         if sources := [peer.node for peer in peers if peer.kept >= chosen_at]:
             self._has_source = True
-            return Fetch(sources, chosen_at)
+            return FetchSnapshot(sources, chosen_at)
         if fault.health is Health.DAMAGED:
             return self._replace_damaged(fault, peers, applied, now_ms)
         if choice is None or choice.index <= applied:
@@ -279,7 +279,7 @@ class Repair:
                 " run `raftsql repair`"
             )
         self._has_source = True
-        return self._after_backoff(Fetch(sources, index), now_ms)
+        return self._after_backoff(FetchSnapshot(sources, index), now_ms)
 
     def _replace_damaged(
         self, fault: Fault, peers: list[RepairStatus], applied: int, now_ms: int
@@ -290,22 +290,26 @@ class Repair:
             peers = [peer for peer in peers if peer.health is Health.HEALTHY]
         # The snapshot must contain every write that this node may have acknowledged.
         if sources := [peer.node for peer in peers if peer.applied >= applied]:
-            return self._after_backoff(Fetch(sources, applied), now_ms)
+            return self._after_backoff(FetchSnapshot(sources, applied), now_ms)
         if peers and all(peer.health is Health.STUCK for peer in peers):
             return Reopen()  # The majority can't replay those writes, so this node must serve.
         return self.wait_for(f"no healthy node has applied entry {applied}")
 
-    def _after_backoff(self, fetch: Fetch, now_ms: int) -> Action:
+    def _after_backoff(self, fetch: FetchSnapshot, now_ms: int) -> Action:
         self.blocked_by = ""
         remaining_ms = self._replaced_ms + self._backoff_ms - now_ms
-        return Wait(min(remaining_ms, POLL_MS)) if self._backoff_ms and remaining_ms > 0 else fetch
+        return (
+            WaitAndRetry(min(remaining_ms, POLL_MS))
+            if self._backoff_ms and remaining_ms > 0
+            else fetch
+        )
 
-    def wait_for(self, problem: str) -> Wait:
+    def wait_for(self, problem: str) -> WaitAndRetry:
         """Record why the repair can't proceed, and return the delay before the next attempt."""
         if problem != self.blocked_by:
             self.blocked_by = problem
             log.warning("the repair is blocked: %s", problem)
-        return Wait(POLL_MS)
+        return WaitAndRetry(POLL_MS)
 
     def finish(self, now_ms: int, *, was_replaced: bool) -> None:
         """Resume applying entries and serving requests, after the database has been reopened."""

@@ -36,7 +36,7 @@ class Summary(NamedTuple):
     """The rowid of the last inserted row, or None if the statement inserted no row."""
 
 
-class Result(NamedTuple):
+class SqlResult(NamedTuple):
     """A complete result."""
 
     summary: Summary
@@ -93,7 +93,7 @@ class RowStream:
         encode: Callable[[Rows], bytes],
         memory: MemoryCharge,
         max_bytes: int = MAX_RESULT_BYTES,
-    ) -> Result:
+    ) -> SqlResult:
         """Encode all remaining rows, charge them to `memory`, and close the stream."""
         chunks: list[bytes] = []
         size = 0
@@ -108,7 +108,7 @@ class RowStream:
                     )
                 self._charge(memory, len(chunk))
                 chunks.append(chunk)
-        return Result(self.summary, chunks)
+        return SqlResult(self.summary, chunks)
 
     def _charge(self, memory: MemoryCharge, size: int) -> None:
         if self._is_read and size:

@@ -12,7 +12,7 @@ from raftsql.limits.quota import CONNECTION_BYTES, Quota
 from raftsql.session.loopback import LoopbackCluster
 from raftsql.session.sql.errors import SqlSessionError
 from raftsql.session.sql.limits import MAX_STORED_STATEMENTS, MemoryCharge
-from raftsql.session.sql.results import Result, Rows, RowStream, Summary
+from raftsql.session.sql.results import Rows, RowStream, SqlResult, Summary
 from raftsql.session.sql.statements import Parser, prepare
 from raftsql_common.frames import Parameters
 from raftsql_driver import embedded
@@ -104,16 +104,16 @@ class SqlSession:
         encode: Callable[[Rows], bytes],
         memory: MemoryCharge,
         consistency: ConsistencyLevel | None = None,
-    ) -> Result:
+    ) -> SqlResult:
         """Run a statement, and return its complete result, which is charged to `memory`."""
         return await (await self.stream(statement, consistency)).collect(encode, memory)
 
     async def execute_transaction(
         self, statements: Sequence[Prepared], encode: Callable[[Rows], bytes], memory: MemoryCharge
-    ) -> list[Result]:
+    ) -> list[SqlResult]:
         """Run statements as one transaction, and retry it after a conflict or a failover."""
 
-        async def attempt(connection: AsyncConnection) -> list[Result]:
+        async def attempt(connection: AsyncConnection) -> list[SqlResult]:
             async with connection.pipeline():
                 cursors = [await embedded.execute(connection, item) for item in statements]
             return [

@@ -28,7 +28,7 @@ from raftsql_shell.reports import (
 )
 
 if TYPE_CHECKING:
-    from raftsql_shell.admin import NodeStatus
+    from raftsql_shell.admin import StatusResult
     from raftsql_shell.shell import Shell
 
 STATUS_COLUMNS: Final = ("node", "address", "role", "term", "applied", "lag", "latency ms")
@@ -45,7 +45,7 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
     --watch refreshes the table every SECONDS (default: 1) until you press Ctrl-C.
     """
 
-    def draw(statuses: list[NodeStatus]) -> None:
+    def draw(statuses: list[StatusResult]) -> None:
         shell.note(f"database {admin.database}")
         shell.table(STATUS_COLUMNS, status_rows(statuses), blank=True)
         for node in statuses:
@@ -59,7 +59,7 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
         draw(admin.statuses())
 
 
-def status_rows(statuses: list[NodeStatus]) -> list[Row]:
+def status_rows(statuses: list[StatusResult]) -> list[Row]:
     """Return a table row for each node. Lag is relative to the highest known commit index."""
     states = [status.state for status in statuses if status.state]
     committed = max((state["commit_index"] for state in states), default=0)

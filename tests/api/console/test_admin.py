@@ -15,7 +15,7 @@ from pyrage.x25519 import Identity
 
 from raftsql.api.console import admin
 from raftsql.backup.archive import Archive
-from raftsql.backup.archive_format import Segment, SegmentContent
+from raftsql.backup.archive_format import ArchiveSegment, SegmentContent
 from tests.support.archive import archive_flags
 from tests.support.console import SECONDS, Browser, abort_connections, served
 from tests.support.waiting import until
@@ -174,7 +174,7 @@ async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
         release = threading.Event()
         read = Archive.read
 
-        def slow(archive: Archive, segment: Segment) -> SegmentContent:
+        def slow(archive: Archive, segment: ArchiveSegment) -> SegmentContent:
             reads.append(segment)
             release.wait(SECONDS)
             return read(archive, segment)

@@ -14,7 +14,7 @@ from raftsql.api.console.sql import (
     validate_script,
 )
 from raftsql.limits import quota
-from raftsql.sql.classify import Mode
+from raftsql.sql.classify import DeterminismMode
 from raftsql_common.tokens import ScriptStatement
 from raftsql_driver.errors import OperationalError
 from tests.support.console import abort_connections, served
@@ -149,7 +149,7 @@ async def test_disconnect_cancels_export_before_first_row(tmp_path: Path) -> Non
 
 def test_validation_spans_are_relative_to_whole_script() -> None:
     sql = "SELECT 'é'; INSERT INTO t VALUES (random(), datetime('now')); VACUUM INTO 'x'"
-    statements = validate_script(sql, Mode.PINNED)
+    statements = validate_script(sql, DeterminismMode.PINNED)
     assert [statement["status"] for statement in statements] == [
         "deterministic",
         "pinned",
@@ -163,20 +163,22 @@ def test_validation_spans_are_relative_to_whole_script() -> None:
 
 
 def test_validation_does_not_call_a_query_replicated() -> None:
-    (query,) = validate_script("SELECT random()", Mode.PINNED)
+    (query,) = validate_script("SELECT random()", DeterminismMode.PINNED)
     assert (query["status"], query["spans"]) == ("deterministic", [])
 
 
 def test_validation_honors_strict_mode() -> None:
     sql = "INSERT INTO t VALUES (random())"
-    assert validate_script(sql, Mode.PINNED)[0]["status"] == "pinned"
-    assert validate_script(sql, Mode.STRICT)[0]["status"] == "rejected"
+    assert validate_script(sql, DeterminismMode.PINNED)[0]["status"] == "pinned"
+    assert validate_script(sql, DeterminismMode.STRICT)[0]["status"] == "rejected"
 
 
 def test_validates_malformed_and_incomplete_sql() -> None:
     for sql in ("", ";;;", "'open", "SELECT \0", "(" * 10_000, "/*", "\ufeff", "x" * 5000):
-        assert isinstance(validate_script(sql, Mode.PINNED), list)
-    assert len(validate_script("SELECT 1;" * 1000, Mode.PINNED)) == MAX_VALIDATED_STATEMENTS
+        assert isinstance(validate_script(sql, DeterminismMode.PINNED), list)
+    assert (
+        len(validate_script("SELECT 1;" * 1000, DeterminismMode.PINNED)) == MAX_VALIDATED_STATEMENTS
+    )
 
 
 async def test_transaction_is_visible_to_others_only_after_commit(tmp_path: Path) -> None:

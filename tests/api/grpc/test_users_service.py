@@ -14,12 +14,12 @@ from raftsql.api.console.admin_calls import LocalContext
 from raftsql.api.grpc import users_service
 from raftsql.api.grpc.users_service import UsersService, unknown_table_error
 from raftsql.auth.authenticator import Audit, Authenticator, CallRejected, decode_verifier
-from raftsql.auth.secret import ClusterSecret, DecryptionError, new_secret
+from raftsql.auth.secret import ClusterSecret, WrongSecret, new_secret
 from raftsql.engine.files.snapshot import Disk, open_immutable
-from raftsql.net.calls import CHANGE_USER, Call
-from raftsql.net.listener import Connection
+from raftsql.net.calls import CHANGE_USER, GrpcCall
+from raftsql.net.listener import AcceptedConnection
 from raftsql.replica.interface.proposals import FutureReply
-from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
 from raftsql.sql.commands import (
     CommandKind,
@@ -49,9 +49,9 @@ pytestmark = pytest.mark.slow
 PASSWORD = "a word of some length"
 ADMIN = AddUser(password=PASSWORD, role="ROLE_ADMIN")
 
-LOCAL = Connection("ipv4:127.0.0.1:5", is_local=True)
-REMOTE = Connection("ipv4:10.0.0.7:5")
-FORWARDED = Connection("ipv4:127.0.0.1:5", is_local=True, is_node=True)
+LOCAL = AcceptedConnection("ipv4:127.0.0.1:5", is_local=True)
+REMOTE = AcceptedConnection("ipv4:10.0.0.7:5")
+FORWARDED = AcceptedConnection("ipv4:127.0.0.1:5", is_local=True, is_node=True)
 CONTEXT: Any = LocalContext()
 
 
@@ -64,10 +64,12 @@ class UsersNode:
         self.authenticator.attach(lambda: self.solo.replica_loop.machine.access)
         self.users = UsersService(self.authenticator)
 
-    async def change(self, connection: Connection = LOCAL, by: str = "root", **fields: Any) -> Any:
+    async def change(
+        self, connection: AcceptedConnection = LOCAL, by: str = "root", **fields: Any
+    ) -> Any:
         """Call `Change` as the user named `by`, or anonymously if that user doesn't exist."""
         request, user = ChangeRequest(**fields), self.authenticator.access().users.get(by)
-        with Call(self.authenticator, CHANGE_USER, connection) as call:
+        with GrpcCall(self.authenticator, CHANGE_USER, connection) as call:
             await call.authenticate(self.authenticator.token_of(user) if user else "")
             call.received(request)
             return await self.users.Change(request, CONTEXT)
@@ -115,7 +117,7 @@ async def test_first_user_enables_authentication(node: UsersNode) -> None:
     ],
 )
 async def test_only_a_local_client_creates_the_first_user(
-    node: UsersNode, always_required: bool, connection: Connection, status: grpc.StatusCode
+    node: UsersNode, always_required: bool, connection: AcceptedConnection, status: grpc.StatusCode
 ) -> None:
     node.authenticator.always_required = always_required
     with pytest.raises(CallRejected) as raised:
@@ -216,7 +218,7 @@ async def test_stores_password_verifiers_only_encrypted(node: UsersNode, tmp_pat
     assert any(user.secret in content for content in files)
     for part in (verifier.salt, verifier.stored_key, verifier.server_key):
         assert not any(part in content for content in files)
-    with pytest.raises(DecryptionError):
+    with pytest.raises(WrongSecret):
         new_secret().decrypt(user.secret, user.name)
 
 
@@ -287,7 +289,7 @@ async def test_open_transaction_does_not_block_first_user(
     monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
     writer, reply = node.solo.replica_loop.replica.scheduler, FutureReply()
-    transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
+    transaction = writer.begin(Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE)
     transaction.execute(TransactionRequest([Statement("CREATE TABLE mine(a)")], reply), None)
     await reply.future
     await node.change(user="root", add=AddUser(password=PASSWORD, role="ROLE_ADMIN"))
@@ -300,7 +302,9 @@ async def test_own_password_change_waits_for_open_transaction(
     await add_users(node)
     monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0)
     replica, reply = node.solo.replica_loop.replica, FutureReply()
-    transaction = replica.scheduler.begin(of_user(Settings.FOREIGN_KEYS, 1), mode=Mode.IMMEDIATE)
+    transaction = replica.scheduler.begin(
+        of_user(Settings.FOREIGN_KEYS, 1), mode=LockMode.IMMEDIATE
+    )
     transaction.execute(TransactionRequest([Statement("DELETE FROM mine")], reply), None)
     node.solo.replica_loop.wake()
     await reply.future

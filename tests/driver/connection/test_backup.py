@@ -60,7 +60,7 @@ def test_backup_replaces_target_with_complete_copy(cluster: Cluster, tmp_path: P
 def test_redirected_backup_needs_commit_and_local_target(server: FakeServer, table: Any) -> None:
     remaining: list[int] = []
     with (
-        closing(redirected.connect(redirected.Target(server.url), "app.db")) as source,
+        closing(redirected.connect(redirected.RedirectTarget(server.url), "app.db")) as source,
         closing(sqlite3.connect(":memory:")) as target,
     ):
         source.execute("INSERT INTO t(a) VALUES (1)")

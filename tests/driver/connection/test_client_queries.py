@@ -108,7 +108,7 @@ def assert_same_results(url: str, *statements: str) -> None:
     options = {"detect_types": sqlite3.PARSE_DECLTYPES | sqlite3.PARSE_COLNAMES}
     with (
         closing(sqlite3.connect(":memory:", **options)) as plain,
-        closing(redirected.connect(redirected.Target(url), "app.db", **options)) as ours,
+        closing(redirected.connect(redirected.RedirectTarget(url), "app.db", **options)) as ours,
     ):
         for connection in (plain, ours):
             connection.executescript(SCHEMA)
@@ -221,14 +221,14 @@ def test_query_starts_again_if_schema_changes(
     server: FakeServer, people: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes = ["ALTER TABLE town ADD COLUMN river TEXT DEFAULT 'yes'"]
-    prepare = copy.Copy.prepare
+    prepare = copy.QueryCopy.prepare
 
-    def prepare_during_migration(self: copy.Copy) -> str:
+    def prepare_during_migration(self: copy.QueryCopy) -> str:
         if changes:
             server.query(changes.pop())
         return prepare(self)
 
-    monkeypatch.setattr(copy.Copy, "prepare", prepare_during_migration)
+    monkeypatch.setattr(copy.QueryCopy, "prepare", prepare_during_migration)
     assert people.execute("SELECT shout(1), * FROM town").fetchone()[-1] == "yes"
 
 
@@ -484,7 +484,9 @@ def in_tokyo(server: FakeServer, table: Connection) -> Iterator[Any]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TZ", "JST-9")
         time.tzset()
-        with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
+        with closing(
+            redirected.connect(redirected.RedirectTarget(server.url), "app.db")
+        ) as connection:
             yield connection
     time.tzset()
 

@@ -14,7 +14,7 @@ from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.execution.cursor_base import RemainingRows
 from raftsql_driver.failover import retries, session
-from raftsql_driver.transactions.remote import REPLAY_DISABLED, RemoteTransaction
+from raftsql_driver.transactions.remote import REPLAY_DISABLED, TransactionClient
 from raftsql_driver.transactions.retries import TransactionRetries
 from tests.driver.scripted import (
     LATE,
@@ -104,7 +104,7 @@ def test_suspect_write_returns_result_if_committed(losses: list[retries.Lost]) -
 
 
 def transaction_error(lost: retries.Lost) -> errors.TransactionLost:
-    transaction = RemoteTransaction(Script().with_session().state, Begin.IMMEDIATE)
+    transaction = TransactionClient(Script().with_session().state, Begin.IMMEDIATE)
     with pytest.raises(errors.TransactionLost) as raised:
         transaction.unpack_result(transaction.make_request(run(), 10.0), lost)
     return raised.value
@@ -131,7 +131,7 @@ def test_suspect_transaction_keeps_the_exception_of_its_framework() -> None:
 def test_first_statement_is_not_sent_to_third_leader_unless_harmless(sql: str) -> None:
     script = Script().with_session()
     is_begin = sql.startswith("BEGIN")
-    transaction = RemoteTransaction(script.state, Begin.IMMEDIATE)
+    transaction = TransactionClient(script.state, Begin.IMMEDIATE)
     steps = transaction.execute(run(sql), script.clock.now + 10.0, reads=is_begin)
     script.play(steps, lost_in(3), lost_in(4), done())
     assert script.frames[-1].max_term == (0 if is_begin else 4)
@@ -406,7 +406,7 @@ def test_losing_rows_loses_transaction_of_query(
     failure: Any, is_lost: bool, is_own_query: bool
 ) -> None:
     script = Script()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     rows = RemainingRows(script, "a:1", 5, 10, current if is_own_query else None)
     with pytest.raises(errors.OperationalError) as caught:
         script.play(rows.next_page(5.0, current), failure)
@@ -449,7 +449,7 @@ def test_session_expires_within_server_retention() -> None:
 
 def statement(
     script: Script,
-    current: RemoteTransaction,
+    current: TransactionClient,
     *responses: Any,
     reads: bool = False,
     deadline_s: float = 10,
@@ -460,7 +460,7 @@ def statement(
 
 
 def commit(
-    script: Script, current: RemoteTransaction, *responses: Any, deadline_s: float = 10
+    script: Script, current: TransactionClient, *responses: Any, deadline_s: float = 10
 ) -> int:
     steps = current.commit(script.clock.now + deadline_s)
     return script.play(steps, *responses)
@@ -476,7 +476,7 @@ def test_holder_of_write_lock_does_not_sleep_through_the_reservation() -> None:
 
 def test_leader_interrupts_a_read_that_a_replay_has_moved_under_the_lock() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     locked = f.Result(0, msgspec.Raw(f.encode(f.Done(0, 0))), claim=f.Claim(2, 5))
     statement(script, current, done(), reads=True)
     statement(script, current, locked)
@@ -486,9 +486,9 @@ def test_leader_interrupts_a_read_that_a_replay_has_moved_under_the_lock() -> No
     assert [send.frame.revoke for send in script.sent] == [True, True]
 
 
-def begin_transaction(script: Script) -> RemoteTransaction:
+def begin_transaction(script: Script) -> TransactionClient:
     script.with_session(script.state.session.number or 7)
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     statement(script, current, done())
     script.requests.clear()
     return current
@@ -496,7 +496,7 @@ def begin_transaction(script: Script) -> RemoteTransaction:
 
 def test_begin_is_sent_only_with_first_statement() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
+    current = TransactionClient(script.state, Begin.IMMEDIATE)
     statement(script, current, done())
     statement(script, current, done())
     assert [frame.begin for frame in script.frames] == [Begin.IMMEDIATE, Begin.NO]
@@ -506,7 +506,7 @@ def test_begin_is_sent_only_with_first_statement() -> None:
 
 def test_transaction_stays_on_one_stream() -> None:
     script = Script(leader="b:2").with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     statement(script, current, done())
     script.state.routes.leader = "c:3"
     statement(script, current, done())
@@ -518,7 +518,7 @@ def test_transaction_stays_on_one_stream() -> None:
 
 def test_first_statement_is_retried_with_new_transaction_id() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     statement(script, current, error_response(ErrorCode.NOT_LEADER, "b:2"), LOST, done())
     numbers = [frame.transaction for frame in script.frames]
     assert script.nodes == ["a:1", "b:2", "b:2"]
@@ -529,7 +529,7 @@ def test_first_statement_is_retried_with_new_transaction_id() -> None:
 
 def test_rejected_first_statement_does_not_begin_transaction() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     with pytest.raises(errors.OperationalError):
         statement(script, current, rejection(ErrorCode.SQL, 1, "no such table: t"))
     assert not current.open
@@ -540,7 +540,7 @@ def test_rejected_first_statement_does_not_begin_transaction() -> None:
 
 def test_constraint_error_in_first_statement_leaves_transaction_open() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     with pytest.raises(errors.IntegrityError):
         statement(script, current, rejection(ErrorCode.SQL, 2067))
     assert current.open
@@ -612,7 +612,7 @@ def test_interrupted_statement_aborts_transaction() -> None:
 
 def test_undecodable_first_response_does_not_begin_transaction() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
+    current = TransactionClient(script.state, Begin.IMMEDIATE)
     with pytest.raises(errors.OutcomeUnknown):
         statement(script, current, f.Result(0, msgspec.Raw(b"")))
     assert not current.open
@@ -644,7 +644,7 @@ def test_interrupted_rollback_is_sent_again() -> None:
 
 def test_interrupted_first_statement_does_not_begin_transaction() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
+    current = TransactionClient(script.state, Begin.IMMEDIATE)
     with pytest.raises(KeyboardInterrupt):
         statement(script, current, KeyboardInterrupt())
     assert not current.open
@@ -666,13 +666,13 @@ def test_lost_commit_rejected_by_other_nodes_has_unknown_outcome() -> None:
 
 def test_empty_commit_sends_nothing() -> None:
     script = Script()
-    assert commit(script, RemoteTransaction(script.state, Begin.DEFERRED)) == 0
+    assert commit(script, TransactionClient(script.state, Begin.DEFERRED)) == 0
     assert script.requests == []
 
 
 def test_read_only_commit_does_not_wait() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     assert commit(script, current) == 0
     assert [type(send.frame) for send in script.sent] == [f.Rollback]
@@ -740,7 +740,7 @@ def test_commit_is_retried_on_same_stream_after_overload() -> None:
 
 def test_session_opens_before_first_write_acquires_lock() -> None:
     script = Script()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     statement(script, current, opened(7), done())
     statement(script, current, done())
@@ -750,7 +750,7 @@ def test_session_opens_before_first_write_acquires_lock() -> None:
 
 def test_session_opens_before_begin_immediate() -> None:
     script = Script()
-    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
+    current = TransactionClient(script.state, Begin.IMMEDIATE)
     statement(script, current, opened(7), page([1]), reads=True)
     assert [type(frame) for frame in script.frames] == [f.OpenWriteSession, f.Run]
 
@@ -758,7 +758,7 @@ def test_session_opens_before_begin_immediate() -> None:
 def test_idle_session_is_replaced_before_transaction() -> None:
     script = Script().with_session(7)
     script.clock.now += 200
-    statement(script, RemoteTransaction(script.state, Begin.DEFERRED), opened(8), done())
+    statement(script, TransactionClient(script.state, Begin.DEFERRED), opened(8), done())
     assert script.state.session.number == 8
 
 
@@ -801,14 +801,14 @@ def test_rollback_waits_and_accepts_any_response(response: Any) -> None:
 
 def test_read_only_rollback_does_not_wait() -> None:
     script = Script().with_session()
-    current = RemoteTransaction(script.state, Begin.DEFERRED)
+    current = TransactionClient(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     script.play(current.rollback())
     assert script.sent[0].frame.transaction == current.attempt.number
 
 
 def test_ids_are_unique_within_process() -> None:
-    one, other = (RemoteTransaction(Script().state, Begin.DEFERRED) for _ in range(2))
+    one, other = (TransactionClient(Script().state, Begin.DEFERRED) for _ in range(2))
     assert one.attempt.number != other.attempt.number
 
 

@@ -37,7 +37,7 @@ class Subclass(hook._forwarding(_sqlite3.Connection)):
 
 
 def redirect(url: str, touch: Callable[[], None] = lambda: None, **options: Any) -> Any:
-    return redirected.connect(redirected.Target(url, touch=touch), "app.db", **options)
+    return redirected.connect(redirected.RedirectTarget(url, touch=touch), "app.db", **options)
 
 
 def itself(connection: Any) -> Any:

@@ -13,8 +13,8 @@ import pytest
 import raftsql
 from raftsql_common.routing import Route
 from raftsql_driver.conninfo import parse
-from raftsql_driver.network.protocol import Credentials, Handshake
-from raftsql_shell.admin import AdminClient, UnknownDatabase, Unreachable
+from raftsql_driver.network.protocol import Handshake, SharedCredentials
+from raftsql_shell.admin import AdminClient, ClusterUnreachable, UnknownDatabase
 
 
 @contextmanager
@@ -40,7 +40,7 @@ def connect_async(url: str) -> None:
 
 
 def test_response_may_arrive_in_parts() -> None:
-    handshake = Handshake("a:1", Credentials(parse("a:1/shop")))
+    handshake = Handshake("a:1", SharedCredentials(parse("a:1/shop")))
     for byte in Route.CONNECTED.response():
         assert not handshake.is_routed
         handshake.receive_route(bytes([byte]))
@@ -49,7 +49,7 @@ def test_response_may_arrive_in_parts() -> None:
 
 def test_rejects_plaintext_after_the_response() -> None:
     with pytest.raises(raftsql.Unavailable):
-        Handshake("a:1", Credentials(parse("a:1/shop"))).receive_route(
+        Handshake("a:1", SharedCredentials(parse("a:1/shop"))).receive_route(
             Route.CONNECTED.response() + b"x"
         )
 
@@ -75,7 +75,7 @@ def test_admin_client_explains_responses_with_any_proxy_setting(variable, monkey
         responding(Route.NOT_RUNNING.response()) as first,
         responding(Route.NO_SUCH_DATABASE.response()) as second,
     ):
-        with pytest.raises(Unreachable, match="not running"):
+        with pytest.raises(ClusterUnreachable, match="not running"):
             AdminClient(parse(f"{first}/shop")).call("Status")
         with pytest.raises(UnknownDatabase):
             AdminClient(parse(f"{first},{second}/shop")).leader()

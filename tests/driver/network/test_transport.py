@@ -29,7 +29,7 @@ from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import cluster as raftsql_driver_cluster
 from raftsql_driver.network import race, transport
-from raftsql_driver.network.protocol import Credentials, Handshake
+from raftsql_driver.network.protocol import Handshake, SharedCredentials
 from raftsql_driver.network.transport import ThreadTicket
 from raftsql_driver.steps import Lost, Pause
 from tests.driver.fake import FakeServer
@@ -531,7 +531,7 @@ def test_threads_wait_concurrently_for_unresponsive_node(
 def test_drain_detects_the_end_of_a_stream_after_a_notice() -> None:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    handshake = Handshake("a:1", Credentials(parse("a:1")))
+    handshake = Handshake("a:1", SharedCredentials(parse("a:1")))
     handshake.receive(encode_message([Welcome(PROTOCOL, 1, "c1", "", {}, "0.0")]))
     stream = transport.Stream("a:1", handshake, ours)
     with theirs:

@@ -12,7 +12,7 @@ from raftsql_common.platform import monotonic
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.network import protocol
-from raftsql_driver.network.protocol import Credentials
+from raftsql_driver.network.protocol import SharedCredentials
 from raftsql_driver.network.race import Race
 from raftsql_driver.network.transport_async import (
     MAX_READ_BATCH,
@@ -29,7 +29,9 @@ async def opened(server: FakeServer) -> AsyncStream:
 
 
 async def stream_to(node: str, **options: str) -> AsyncStream:
-    return await open_stream(Race([node], monotonic(), 10.0), Credentials(parse(node, options)))
+    return await open_stream(
+        Race([node], monotonic(), 10.0), SharedCredentials(parse(node, options))
+    )
 
 
 def make_request(number: int, size_bytes: int = 0) -> f.Run:

@@ -27,7 +27,7 @@ Connect = Callable[..., Any]
 @pytest.fixture(params=["sqlite3", "redirected"])
 def connect(request: pytest.FixtureRequest, server: FakeServer) -> Iterator[Connect]:
     """A function that takes the arguments of `sqlite3.connect`, except for the database."""
-    function: Connect = partial(redirected.connect, redirected.Target(server.url), "app.db")
+    function: Connect = partial(redirected.connect, redirected.RedirectTarget(server.url), "app.db")
     if request.param == "sqlite3":
         function = partial(sqlite3.connect, ":memory:")
     with ExitStack() as stack:
@@ -115,7 +115,7 @@ def test_subclasses_work_as_factories(connect: Connect) -> None:
 
 
 def test_calls_that_bypass_the_driver_fail(server: FakeServer) -> None:
-    target = redirected.Target(server.url)
+    target = redirected.RedirectTarget(server.url)
     with closing(redirected.connect(target, "app.db")) as connection:
         with pytest.raises(sqlite3.ProgrammingError):
             sqlite3.Connection.commit(connection)
@@ -128,7 +128,7 @@ def test_calls_that_bypass_the_driver_fail(server: FakeServer) -> None:
 
 
 def test_busy_timeout_cannot_reduce_timeout_of_url(server: FakeServer) -> None:
-    target = redirected.Target(f"{server.url}?timeout=30")
+    target = redirected.RedirectTarget(f"{server.url}?timeout=30")
     with closing(redirected.connect(target, "app.db", timeout=0.1)) as connection:
         assert connection.timeout == 30
         connection.execute("PRAGMA busy_timeout = 40000")
@@ -138,7 +138,7 @@ def test_busy_timeout_cannot_reduce_timeout_of_url(server: FakeServer) -> None:
 
 
 def test_read_only_connection_rejects_writes(server: FakeServer, table: Any) -> None:
-    target = redirected.Target(server.url, is_read_only=True)
+    target = redirected.RedirectTarget(server.url, is_read_only=True)
     with closing(redirected.connect(target, "app.db")) as connection:
         for write in (
             lambda: connection.execute("WITH x AS (SELECT 1) DELETE FROM t"),
@@ -194,7 +194,7 @@ def test_setconfig_applies_ignores_or_rejects_an_option(server: FakeServer) -> N
     foreign_keys = 1002
     triggers = 1003
     double_quotes = 1013
-    with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
+    with closing(redirected.connect(redirected.RedirectTarget(server.url), "app.db")) as connection:
         assert not connection.getconfig(foreign_keys)
         connection.setconfig(foreign_keys)
         assert connection.execute("PRAGMA foreign_keys").fetchone() == (1,)
@@ -207,7 +207,7 @@ def test_setconfig_applies_ignores_or_rejects_an_option(server: FakeServer) -> N
 
 
 def test_getconfig_returns_configuration_of_nodes(server: FakeServer) -> None:
-    with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
+    with closing(redirected.connect(redirected.RedirectTarget(server.url), "app.db")) as connection:
         for op in range(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, apsw.SQLITE_DBCONFIG_STMT_SCANSTATUS):
             assert connection.getconfig(op) == DB_CONFIG.get(op, 0), op
 
@@ -260,7 +260,7 @@ def test_transaction_errors_have_error_code(connect: Connect, script: str) -> No
 
 
 def test_explicit_autocommit_follows_rules_of_sqlite3(server: FakeServer, table: Any) -> None:
-    target = redirected.Target(server.url)
+    target = redirected.RedirectTarget(server.url)
     with closing(redirected.connect(target, "app.db", autocommit=False)) as connection:
         connection.execute("INSERT INTO t(a) VALUES (1)")
         connection.rollback()
@@ -283,7 +283,7 @@ def test_explicit_autocommit_follows_rules_of_sqlite3(server: FakeServer, table:
 def test_failed_commit_ends_lost_transaction(
     server: FakeServer, table: Any, options: Any, later: list[str]
 ) -> None:
-    target = redirected.Target(f"{server.url}?replay_transactions=false")
+    target = redirected.RedirectTarget(f"{server.url}?replay_transactions=false")
     with closing(redirected.connect(target, "", **options)) as connection:
         connection.execute("INSERT INTO t(a) VALUES (1)")
         server.faults.break_before = 1
@@ -302,7 +302,7 @@ def test_failed_commit_ends_lost_transaction(
 @pytest.fixture
 def program(server: FakeServer, table: Any) -> Iterator[Any]:
     """A redirected connection in autocommit mode, to a database with the table `t`."""
-    target = redirected.Target(server.url)
+    target = redirected.RedirectTarget(server.url)
     with closing(redirected.connect(target, "app.db", isolation_level=None)) as connection:
         yield connection
 
@@ -341,7 +341,7 @@ def test_lost_transaction_with_savepoint_stays_failed(server: FakeServer, progra
 @pytest.mark.e2e
 @pytest.mark.slow
 def test_short_busy_timeout_reports_locked_database(nodes: Nodes) -> None:
-    connect = partial(redirected.connect, redirected.Target(nodes.url), "app.db")
+    connect = partial(redirected.connect, redirected.RedirectTarget(nodes.url), "app.db")
     with closing(connect()) as holder, closing(connect(timeout=0.01)) as waiter:
         timeouts = [each.execute("PRAGMA busy_timeout").fetchone() for each in (holder, waiter)]
         assert timeouts == [(5000,), (10,)]
@@ -367,7 +367,7 @@ SCHEMA_QUERIES = [
 
 @pytest.mark.e2e
 def test_schema_table_omits_system_tables(cluster: Cluster) -> None:
-    target = redirected.Target(cluster.bootstrap().url)
+    target = redirected.RedirectTarget(cluster.bootstrap().url)
     with (
         closing(redirected.connect(target, "app.db")) as ours,
         closing(sqlite3.connect(":memory:")) as theirs,

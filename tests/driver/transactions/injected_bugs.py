@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.replica.write_queue.transactions import ClientTransaction
+from raftsql.replica.write_queue.transactions import ScheduledTransaction
 from raftsql_driver.transactions import remote, transcript
 
 
@@ -18,4 +18,4 @@ def doubt_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
 
 def any_claim_is_honored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ClientTransaction, "_check_claim", lambda *_: True)
+    patch.setattr(ScheduledTransaction, "_check_claim", lambda *_: True)

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 from unittest.mock import Mock, patch
 
-from raftsql.net.listener import Connection as Accepted
+from raftsql.net.listener import AcceptedConnection
 from raftsql_common import frames
 from raftsql_driver.connection import blocking
 from raftsql_driver.conninfo import ConnInfo
@@ -44,7 +44,7 @@ class Stream(BaseStream):
         self._world = world
         self.server = node
         self._received: list[bytes] = []
-        self._protocol = node.server.accept(Accepted("ipv4:127.0.0.1:1", is_local=True))
+        self._protocol = node.server.accept(AcceptedConnection("ipv4:127.0.0.1:1", is_local=True))
         socket = Mock(write=self._received.append, is_closing=lambda: False)
         node.run(self._protocol.connection_made, socket)
         node.run(self._protocol.data_received, greeting())

@@ -17,13 +17,13 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.sql.commands import (
     CommandKind,
     Done,
-    OpenWriteSession,
+    OpenSessionBody,
     Restore,
     decode_result,
     encode,
     encode_command,
 )
-from raftsql_common.backup_label import Origin, add_label
+from raftsql_common.backup_label import BackupOrigin, add_label
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 from tests.engine.power_loss import PowerFile, PowerVFS
 from tests.support.engine import logged_write
@@ -277,7 +277,7 @@ def test_random_corruption_is_detected_or_harmless(path: Path, tmp_path: Path, s
 def live_database(directory: Path) -> Path:
     """Create a node's database at index 4, with one session and one table to be replaced."""
     machine = StateMachine.open(directory / "running")
-    request = encode(OpenWriteSession(b"nonce", 1000))
+    request = encode(OpenSessionBody(b"nonce", 1000))
     machine.apply(
         [
             Entry(1, 1, EntryKind.MEMBERSHIP, b"members"),
@@ -404,7 +404,7 @@ def content(path: Path) -> list[object]:
 def test_backup_can_be_restored(tmp_path: Path) -> None:
     live = live_database(tmp_path)
     take_backup(live, tmp_path / "backup", Disk())
-    add_label(tmp_path / "backup", Origin("the old cluster"))
+    add_label(tmp_path / "backup", BackupOrigin("the old cluster"))
     assert restore.inspect(tmp_path / "backup") == []
     restore.prepare(tmp_path / "backup", live, RESTORE)
     install(tmp_path / "backup", live, Disk())

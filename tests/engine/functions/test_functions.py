@@ -276,13 +276,14 @@ def test_indexes_and_generated_columns_allow_only_stable_functions(
 
 def test_strict_mode_rejects_random_and_order_dependent_functions() -> None:
     from raftsql.sql.admission import statement_info
-    from raftsql.sql.classify import Mode, Rejected
+    from raftsql.sql.classify import DeterminismMode, Rejected
 
     for text in ("UPDATE t SET a = rand()", "INSERT INTO t SELECT any_value(a) FROM u"):
-        assert isinstance(statement_info(text, Mode.STRICT).validation, Rejected)
-        assert not isinstance(statement_info(text, Mode.PINNED).validation, Rejected)
+        assert isinstance(statement_info(text, DeterminismMode.STRICT).validation, Rejected)
+        assert not isinstance(statement_info(text, DeterminismMode.PINNED).validation, Rejected)
     assert not isinstance(
-        statement_info("DELETE FROM t WHERE a REGEXP 'x'", Mode.STRICT).validation, Rejected
+        statement_info("DELETE FROM t WHERE a REGEXP 'x'", DeterminismMode.STRICT).validation,
+        Rejected,
     )
 
 

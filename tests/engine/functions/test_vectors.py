@@ -27,7 +27,7 @@ from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.sqlite import fingerprint
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import QUERY_FUNCTIONS
-from raftsql.sql.classify import Mode
+from raftsql.sql.classify import DeterminismMode
 from raftsql.sql.commands import Done, ErrorCode, Failed
 from tests.engine.sqlite.test_authorizer import HIDING_PLACES
 from tests.engine.transactions.test_transaction import ON, Pair
@@ -202,7 +202,7 @@ def test_engine_rejects_distance_outside_query(harness: Harness, script: tuple[s
 @pytest.mark.parametrize("name", sorted(QUERY_FUNCTIONS))
 def test_validator_allows_vector_function_only_in_query(name: str) -> None:
     def message(sql: str) -> str | None:
-        return statement_info(sql, Mode.STRICT).message
+        return statement_info(sql, DeterminismMode.STRICT).message
 
     assert not message(f"SELECT {name}(a, b) FROM t")
     assert not message(f"INSERT INTO t VALUES ('{name}')")
@@ -237,7 +237,7 @@ def test_hybrid_query_flushes_full_text_on_every_replica(pair: Pair) -> None:
 
 def test_virtual_tables_and_extension_loading_are_unavailable(worker: apsw.Connection) -> None:
     for sql in ("CREATE VIRTUAL TABLE v USING vec0(e float[2])", "SELECT * FROM vec_each('[1]')"):
-        assert statement_info(sql, Mode.STRICT).message
+        assert statement_info(sql, DeterminismMode.STRICT).message
         with pytest.raises(apsw.SQLError):
             worker.execute(sql)
     assert not worker.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, -1)

@@ -14,7 +14,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.files.snapshot import Disk
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import RowPage
 from raftsql.sql.commands import CommandKind
 from tests.engine.faulty_disk import FaultyDisk
 from tests.support.engine import Log
@@ -90,7 +90,7 @@ def query(path: Path, vfs: str) -> Any:
     readers = Readers(path, vfs=vfs)
     try:
         page = readers.read(QUERY)
-        return page.rows if isinstance(page, Page) else OSError(page.message)
+        return page.rows if isinstance(page, RowPage) else OSError(page.message)
     finally:
         readers.close()
 

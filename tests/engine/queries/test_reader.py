@@ -11,10 +11,10 @@ import pytest
 from raftsql.engine.queries.reader import (
     FatalReadError,
     LocalCursor,
-    Page,
     PageLimits,
     ReadBusy,
     ReadCancelled,
+    RowPage,
     query_failure,
 )
 from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, open_writer
@@ -112,7 +112,7 @@ def test_long_queries_are_not_cached(tmp_path: Path) -> None:
     try:
         for number in range(100):
             result = readers.read(f"SELECT {number} AS n WHERE '{long}' <> ''")
-            assert isinstance(result, Page)
+            assert isinstance(result, RowPage)
             assert msgspec.msgpack.decode(result.rows) == [[number]]
         held_bytes, _ = tracemalloc.get_traced_memory()
     finally:
@@ -125,8 +125,8 @@ def test_pragma_works_after_cache_eviction(tmp_path: Path) -> None:
     open_writer(tmp_path / "database")[0].close()
     readers = Readers(tmp_path / "database")
     for number in range(2 * QUERY_CACHE_SIZE):
-        assert isinstance(readers.read(f"SELECT {number}"), Page)
-        assert isinstance(readers.read("PRAGMA journal_mode"), Page)
+        assert isinstance(readers.read(f"SELECT {number}"), RowPage)
+        assert isinstance(readers.read("PRAGMA journal_mode"), RowPage)
     readers.close()
 
 
@@ -153,7 +153,7 @@ def test_query_that_is_invalid_in_previous_schema_succeeds(harness: Harness) -> 
     with closing(Readers(harness.path)) as readers:
         readers.read("SELECT count(*) FROM t, json_each('[]')")  # This query needs a worker.
         harness.script("DROP TABLE t", "CREATE VIRTUAL TABLE t USING fts5(a)")
-        assert isinstance(readers.read("SELECT * FROM t('word')"), Page)
+        assert isinstance(readers.read("SELECT * FROM t('word')"), RowPage)
 
 
 def test_integrity_check_sees_latest_full_text_index(harness: Harness) -> None:
@@ -162,7 +162,7 @@ def test_integrity_check_sees_latest_full_text_index(harness: Harness) -> None:
         for _ in range(2):
             harness.sql("INSERT INTO docs VALUES ('word')")
             page = readers.read("PRAGMA integrity_check")
-            assert isinstance(page, Page)
+            assert isinstance(page, RowPage)
             assert msgspec.msgpack.decode(page.rows) == [["ok"]]
 
 
@@ -172,7 +172,7 @@ def test_explain_hides_memory_addresses(harness: Harness) -> None:
     readers = Readers(harness.path)
     read = readers.read(explain)
     readers.close()
-    assert isinstance(read, Page)
+    assert isinstance(read, RowPage)
     for rows in (decode_rows(read.rows), harness.sql(explain).rows):
         assert [row[5] for row in rows if row[1] == "VOpen"] == ["vtab"]
 
@@ -186,11 +186,11 @@ def test_database_list_hides_file_path(harness: Harness) -> None:
     }
     for sql, expected in queries.items():
         read = readers.read(sql)
-        assert isinstance(read, Page)
+        assert isinstance(read, RowPage)
         assert tuple(decode_rows(read.rows)[0]) == expected
     read = readers.read("EXPLAIN PRAGMA database_list")
     readers.close()
-    assert isinstance(read, Page)
+    assert isinstance(read, RowPage)
     assert str(harness.path.parent) not in str(decode_rows(read.rows))
 
 
@@ -220,7 +220,7 @@ def test_readers_use_latest_analyze_statistics(harness: Harness) -> None:
 
     def plan() -> bytes:
         result = readers.read("EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1")
-        assert isinstance(result, Page)
+        assert isinstance(result, RowPage)
         return result.rows
 
     assert b"by_b" not in plan()

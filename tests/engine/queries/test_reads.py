@@ -14,9 +14,9 @@ from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.queries.reader import (
     ConnectionCounters,
     FatalReadError,
-    Page,
     PageLimits,
     Reader,
+    RowPage,
     ServerCursor,
 )
 from raftsql.engine.sqlite import system_tables
@@ -67,18 +67,18 @@ def readers(
     assert readers.holds == 0
 
 
-def page(result: Page | Failed) -> Page:
-    assert isinstance(result, Page), result
+def page(result: RowPage | Failed) -> RowPage:
+    assert isinstance(result, RowPage), result
     return result
 
 
-def rows(result: Page | Failed) -> list[list[Any]]:
+def rows(result: RowPage | Failed) -> list[list[Any]]:
     decoded: list[list[Any]] = msgspec.msgpack.decode(page(result).rows)
     assert len(decoded) == page(result).length
     return decoded
 
 
-def remaining_cursor(result: Page | Failed) -> ServerCursor:
+def remaining_cursor(result: RowPage | Failed) -> ServerCursor:
     more = page(result).more
     assert more is not None
     return more
@@ -451,8 +451,8 @@ def test_explain_is_not_cached_across_schema_changes(tmp_path: Path) -> None:
     writer.execute("CREATE TABLE t (a, b)")
     readers = Readers(path)
     for turn in range(30):
-        assert isinstance(readers.read("EXPLAIN INSERT INTO t(a, b) VALUES (1, 2)"), Page)
-        assert isinstance(readers.read("/* c */ explain DELETE FROM t"), Page)
+        assert isinstance(readers.read("EXPLAIN INSERT INTO t(a, b) VALUES (1, 2)"), RowPage)
+        assert isinstance(readers.read("/* c */ explain DELETE FROM t"), RowPage)
         writer.execute(f"CREATE TABLE t{turn} (a, b); CREATE INDEX i{turn} ON t{turn} (a)")
         writer.execute("DROP TABLE t; CREATE TABLE t (a, b, c DEFAULT 'z')")
     writer.close()

@@ -14,10 +14,10 @@ from raftsql.engine.queries import read_worker
 from raftsql.engine.queries.read_worker import (
     CloseView,
     DropCaches,
-    Query,
+    QueryRows,
     QueryWorker,
-    Response,
-    Rows,
+    RunQuery,
+    WorkerResponse,
 )
 from raftsql.engine.queries.reader import NO_COUNTERS
 
@@ -43,12 +43,12 @@ def worker(database: Path) -> Iterator[QueryWorker]:
         yield opened
 
 
-def read(worker: QueryWorker, sql: str, cache_mb: int = 32) -> Response:
+def read(worker: QueryWorker, sql: str, cache_mb: int = 32) -> WorkerResponse:
     """Run a query in a transaction, and check that both survive."""
-    query = Query(1, sql, None, NO_COUNTERS, None, 100, True, cache_size_bytes=cache_mb << 20)
+    query = RunQuery(1, sql, None, NO_COUNTERS, None, 100, True, cache_size_bytes=cache_mb << 20)
     response = worker.handle(query)
     assert response is not None
-    assert isinstance(response.outcome, Rows)
+    assert isinstance(response.outcome, QueryRows)
     assert response.is_usable
     return response
 

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction
+from raftsql.engine.transactions.ordinary import ABORTED, OrdinaryTransaction
 from raftsql.sql import commands
 from raftsql.sql.commands import (
     Done,
@@ -39,7 +39,7 @@ def batch(sql: str, rows: Sequence[Any]) -> ExecuteMany:
     return ExecuteMany(many, commands.encode(many))
 
 
-def run(transaction: OpenTransaction, statement: ExecuteMany | str, **options: Any) -> Any:
+def run(transaction: OrdinaryTransaction, statement: ExecuteMany | str, **options: Any) -> Any:
     """Execute a statement with a unique clock and seed."""
     number = len(transaction.logged) + 1
     return execute(
@@ -47,7 +47,7 @@ def run(transaction: OpenTransaction, statement: ExecuteMany | str, **options: A
     )
 
 
-def commit_and_compare(harness: Harness, transaction: OpenTransaction) -> None:
+def commit_and_compare(harness: Harness, transaction: OrdinaryTransaction) -> None:
     """Commit, replay the log on two replicas, and check that both match the leader.
 
     One replica applies the log as a single batch. The other replica restarts after every entry.

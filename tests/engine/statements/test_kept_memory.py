@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from raftsql.engine.statements import kept_memory
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.sql.commands import ZERO_COUNTERS, Done, Settings, Statement
 from tests.support.engine import Harness, execute
 
@@ -67,7 +67,7 @@ def test_limits_memory_of_one_transaction(harness: Harness) -> None:
 
 
 def test_limits_memory_that_cached_query_keeps(harness: Harness) -> None:
-    transaction = OpenTransaction(harness.machine.uncommitted, Settings(0), ZERO_COUNTERS)
+    transaction = OrdinaryTransaction(harness.machine.uncommitted, Settings(0), ZERO_COUNTERS)
     for n in NUMBERS:
         result = execute(transaction, Statement("SELECT 1 FROM pragma_table_info(?)", [f"v{n}"]))
         if transaction.aborted:
@@ -79,7 +79,7 @@ def test_limits_memory_that_cached_query_keeps(harness: Harness) -> None:
 def test_limits_rows_that_full_text_table_buffers(harness: Harness) -> None:
     harness.sql("CREATE VIRTUAL TABLE words USING fts5(a, content='')")
     harness.sql("INSERT INTO words(words, rank) VALUES ('hashsize', 2000000000)")
-    transaction = OpenTransaction(harness.machine.uncommitted, Settings(0), ZERO_COUNTERS)
+    transaction = OrdinaryTransaction(harness.machine.uncommitted, Settings(0), ZERO_COUNTERS)
     for n in NUMBERS:
         text = " ".join(f"{n}x{word:01000}" for word in range(500))
         result = execute(transaction, Statement("INSERT INTO words VALUES (?)", [text]))

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.queries.reader import Page, ServerCursor
+from raftsql.engine.queries.reader import RowPage, ServerCursor
 from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Done, Failed, Settings
@@ -140,7 +140,7 @@ class Comparison:
     def read_first_page(self) -> None:
         sql = random_query(self.rng)
         page, expected = self.readers.read(sql, page_rows=1), self.expected(sql)
-        if isinstance(page, Page) and page.more is not None:
+        if isinstance(page, RowPage) and page.more is not None:
             assert expected is not None
             self.cursors.append((page.more, expected[1][1:]))
 
@@ -148,7 +148,7 @@ class Comparison:
         if self.cursors:
             cursor, expected = self.cursors.pop(0)
             page = self.readers.next_page(cursor)
-            assert isinstance(page, Page)
+            assert isinstance(page, RowPage)
             assert msgspec.msgpack.decode(page.rows) == expected
 
     def transact(self) -> None:
@@ -184,7 +184,7 @@ def write_result(result: Done | Failed) -> Result:
     return [column.name for column in result.columns or ()], result.rows or []
 
 
-def read_result(page: Page | Failed) -> Result:
+def read_result(page: RowPage | Failed) -> Result:
     if isinstance(page, Failed):
         return None
     return [column.name for column in page.columns], msgspec.msgpack.decode(page.rows)

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.queries.read_worker import CloseView, Query, QueryWorker, Rows
+from raftsql.engine.queries.read_worker import CloseView, QueryRows, QueryWorker, RunQuery
 from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.statements.like import LIKE_IS_STORED
 from raftsql.sql.commands import Done, Failed, Settings
@@ -34,11 +34,11 @@ def leader(harness: Harness, tmp_path: Path) -> Iterator[Harness]:
 
 
 def query(worker: QueryWorker, sql: str, *, case_sensitive: bool) -> Any:
-    response = worker.handle(Query(1, sql, None, NO_COUNTERS, None, 10, True, case_sensitive))
+    response = worker.handle(RunQuery(1, sql, None, NO_COUNTERS, None, 10, True, case_sensitive))
     worker.handle(CloseView(1))
     assert response is not None
     outcome = response.outcome
-    return msgspec.msgpack.decode(outcome.rows) if isinstance(outcome, Rows) else outcome
+    return msgspec.msgpack.decode(outcome.rows) if isinstance(outcome, QueryRows) else outcome
 
 
 def test_case_sensitive_like_applies_only_to_its_command(leader: Harness) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.queries.reader import ConnectionCounters, Page
+from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
@@ -29,7 +29,7 @@ def test_grants_follow_schema_changes(tmp_path: Path) -> None:
 
     def read(sql: str) -> object:
         result = readers.read(sql, counters=ConnectionCounters(user=1))
-        return decode_rows(result.rows) if isinstance(result, Page) else result
+        return decode_rows(result.rows) if isinstance(result, RowPage) else result
 
     writer.execute("CREATE VIRTUAL TABLE words USING fts5(a); INSERT INTO words VALUES ('one')")
     assert read("SELECT a FROM words('one')") == [["one"]]
@@ -74,7 +74,7 @@ def test_join_by_column_name_requires_permission(harness: Harness, query: str) -
 
     denied = Failed(ErrorCode.PERMISSION_DENIED, 0, "user ann may not read secret")
     assert readers.read(query, counters=ConnectionCounters(user=2)) == denied
-    assert isinstance(readers.read(query, counters=ConnectionCounters(user=1)), Page)
+    assert isinstance(readers.read(query, counters=ConnectionCounters(user=1)), RowPage)
     for _ in range(2):
         assert harness.sql("INSERT INTO mine VALUES (1)", settings=ann).changes == 1
         assert harness.sql(f"INSERT INTO mine {query}", settings=ann) == denied
@@ -117,8 +117,8 @@ def test_foreign_key_check_requires_permission(harness: Harness) -> None:
         denied = readers.read(query, counters=ConnectionCounters(user=2))
         assert isinstance(denied, Failed)
         assert denied.error_code is ErrorCode.PERMISSION_DENIED
-        assert isinstance(readers.read(query, counters=ConnectionCounters(user=1)), Page)
+        assert isinstance(readers.read(query, counters=ConnectionCounters(user=1)), RowPage)
     assert isinstance(
-        readers.read("PRAGMA foreign_key_check(mine)", counters=ConnectionCounters(user=2)), Page
+        readers.read("PRAGMA foreign_key_check(mine)", counters=ConnectionCounters(user=2)), RowPage
     )
     readers.close()

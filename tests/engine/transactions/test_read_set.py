@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from raftsql.engine.errors import NeedsWriterThread
-from raftsql.engine.queries.reader import ConnectionCounters, Page
+from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.engine.transactions import read_set
 from raftsql.engine.transactions.read_set import RecordedRead, tables_written
 from raftsql.raft.messages import Entry
@@ -94,7 +94,7 @@ class ReadingClient:
         self.readers = Readers(self.harness.path)
         self.view = self.readers.open_read_view()
 
-    def read(self, sql: str, parameters: Any = None, **more: Any) -> Page | Failed:
+    def read(self, sql: str, parameters: Any = None, **more: Any) -> RowPage | Failed:
         return self.readers.read(sql, parameters, view=self.view, **more)
 
     def refresh(self) -> None:
@@ -171,7 +171,7 @@ def test_detects_every_changed_result(
     assert not (false_conflicts and compares)
 
 
-def contents(page: Page | Failed) -> Any:
+def contents(page: RowPage | Failed) -> Any:
     if isinstance(page, Failed):
         return page.message
     return page.columns, msgspec.msgpack.decode(page.rows)
@@ -180,13 +180,13 @@ def contents(page: Page | Failed) -> Any:
 def test_compares_only_fetched_pages(client: ReadingClient) -> None:
     numbers = "SELECT id FROM parent ORDER BY id"
     page = client.read(numbers, page_rows=1)
-    assert isinstance(page, Page)
+    assert isinstance(page, RowPage)
     assert page.more is not None
     client.harness.sql("UPDATE parent SET n = 7 WHERE id = 3")
     changed = client.changed()
     assert changed is not None, "the open cursor could still return stale rows"
     second = client.readers.next_page(page.more, 1)
-    assert isinstance(second, Page)
+    assert isinstance(second, RowPage)
     assert second.more is not None
     second.more.close()
     assert client.changed() is None
@@ -203,7 +203,7 @@ def test_compares_all_pages_of_result(client: ReadingClient) -> None:
     client.refresh()
     for max_rows in (1, 14, 15, 16, 499, 502, 503):
         page = client.read("SELECT * FROM other", page_rows=max_rows)
-        while isinstance(page, Page) and page.more is not None:
+        while isinstance(page, RowPage) and page.more is not None:
             page = client.readers.next_page(page.more, max_rows)
     client.harness.sql("UPDATE other SET n = n")
     assert client.changed() is None
@@ -238,7 +238,7 @@ def test_query_using_counters_is_not_repeated(
     last_insert_rowid(), and would therefore read the wrong row."""
     sql = "SELECT n FROM parent WHERE id = last_insert_rowid()"
     page = client.read(sql, counters=ConnectionCounters(last_insert_rowid=4))
-    assert isinstance(page, Page)
+    assert isinstance(page, RowPage)
     assert page.length == 0
     client.harness.sql("INSERT INTO parent VALUES (4, 4)")
     assert client.changed() is not None

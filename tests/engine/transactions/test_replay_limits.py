@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.support.engine import CLOCK_MS, TIMED_OUT, Harness, execute, request, timeout_after
 
@@ -21,7 +21,7 @@ INSERT = f"""
     INSERT INTO t SELECT i FROM n
 """
 
-Request = Callable[[OpenTransaction, Check], object]
+Request = Callable[[OrdinaryTransaction, Check], object]
 
 REQUESTS: dict[str, Request] = {
     "statement": lambda open_, check: execute(open_, "SELECT 1", check=check),

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Settings, Statement
 from raftsql_common.sqlite_config import LIMITS
@@ -37,13 +37,13 @@ class Pair:
     def both(self, *entries: Entry) -> None:
         assert self.leader.machine.apply(entries) == self.follower.apply(entries)
 
-    def run(self, transaction: OpenTransaction, sql: str, parameters: Any = None) -> Any:
+    def run(self, transaction: OrdinaryTransaction, sql: str, parameters: Any = None) -> Any:
         self._seed += 1
         self.leader.log.clock_ms += 3
         clock_ms = self.leader.log.clock_ms
         return execute(transaction, Statement(sql, parameters), clock_ms=clock_ms, seed=self._seed)
 
-    def commit(self, transaction: OpenTransaction, **header: Any) -> None:
+    def commit(self, transaction: OrdinaryTransaction, **header: Any) -> None:
         self.both(self.leader.log.commit(transaction, **header))
         self.check()
 
@@ -57,7 +57,7 @@ class Pair:
         self.follower.close()
 
 
-def commit_error(transaction: OpenTransaction) -> Failed:
+def commit_error(transaction: OrdinaryTransaction) -> Failed:
     failed = transaction.commit(request(), clock_ms=0)
     assert isinstance(failed, Failed)
     return failed

@@ -17,7 +17,7 @@ from raftsql.engine import apply
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.engine.statements.interrupt import ABANDONED
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql.commands import (
@@ -55,7 +55,7 @@ class Cluster:
         self.leader = Harness(directory / "leader.db")
         self.follower = StateMachine.open(directory / "follower.db")
         self.log, self.uncommitted = self.leader.log, self.leader.machine.uncommitted
-        self.open: OpenTransaction | None = None
+        self.open: OrdinaryTransaction | None = None
         self._seed = 0
         self.leader.script(*TABLES)
         self.log.open_session(b"n")
@@ -68,7 +68,7 @@ class Cluster:
         self.log.write(body, on=self.leader.machine, checks=20, **header)
         return decode_result(self.uncommitted.executed[-1].result)
 
-    def begin(self, *texts: str) -> OpenTransaction:
+    def begin(self, *texts: str) -> OrdinaryTransaction:
         self.open = self.leader.machine.begin_transaction(ON)
         for sql in texts:
             self.run(sql)

@@ -6,7 +6,7 @@ import os
 from typing import Final
 from unittest.mock import patch
 
-from raftsql.engine.queries.read_worker import QueryWorker, Request, Response
+from raftsql.engine.queries.read_worker import QueryWorker, Request, WorkerResponse
 from raftsql.replica.reads import fork_server
 from tests.faults.soak.leaks import LEAK_BYTES
 
@@ -17,7 +17,7 @@ def main() -> None:
     handle = QueryWorker.handle
     leaked: list[bytes] = []
 
-    def leaky_handle(self: QueryWorker, request: Request) -> Response | None:
+    def leaky_handle(self: QueryWorker, request: Request) -> WorkerResponse | None:
         leaked.append(os.urandom(LEAK_BYTES))
         if len(leaked) % REQUESTS_PER_LEAKED_FILE == 0:
             os.open(os.devnull, os.O_RDONLY)

@@ -17,7 +17,7 @@ from typing import Any, Final
 import raftsql
 from raftsql_common import routing
 from raftsql_driver.conninfo import parse
-from raftsql_shell.admin import AdminClient, Unreachable
+from raftsql_shell.admin import AdminClient, ClusterUnreachable
 from raftsql_shell.output import CommandError
 from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.history import CoverageGap, Violation
@@ -81,7 +81,7 @@ class Catalog(Workload):
         operation = self.history.begin(0, action, name, source or None)
         try:
             await asyncio.to_thread(admin.call, method, seconds=CHANGE_S, **fields)
-        except Unreachable:  # The request was not sent.
+        except ClusterUnreachable:  # The request was not sent.
             self.history.end(operation, CommitStatus.NEVER)
             await asyncio.sleep(RETRY_S)
         except CommandError as error:

@@ -18,7 +18,7 @@ from raftsql.engine import apply
 from raftsql.engine.files.restore import WAL_LINK, sibling_path
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.writes import chunks
-from raftsql.raft.config import Config
+from raftsql.raft.config import RaftConfig
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.files.background_jobs import ScanPurpose
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
@@ -73,7 +73,7 @@ class CatchingUp(RunningReplica):
         datadir = DataDir.open(directory, Files())
         shared = SharedDatabase(datadir, group=os.getgid(), address="n1:1")
         stores = open_stores(datadir, Files(), shared)
-        super().__init__(ReplicaLoop(Config(node=1, cluster=CLUSTER_ID), stores, Transport()))
+        super().__init__(ReplicaLoop(RaftConfig(node=1, cluster=CLUSTER_ID), stores, Transport()))
         self.path = stores.database
         self.local_reads = LocalReads(shared, self.replica_loop)
 

@@ -11,7 +11,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.files import database_file
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
 from tests.support.running_replica import FutureResponder, running
 from tests.support.waiting import until
@@ -28,7 +28,7 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
     async with running(tmp_path / "data") as node:
         loop = node.replica_loop
         await node.write("CREATE TABLE t(x)")
-        transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
+        transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE)
         inserted, committed = FutureResponder(), FutureResponder()
         insert = Statement("INSERT INTO t VALUES (1)", None)
         transaction.execute(TransactionRequest([insert], inserted))

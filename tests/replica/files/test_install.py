@@ -25,7 +25,7 @@ from raftsql.sql.commands import (
     CommandKind,
     Done,
     Failed,
-    OpenWriteSession,
+    OpenSessionBody,
     Restore,
     encode,
     encode_command,
@@ -181,7 +181,7 @@ async def test_retried_restore_is_applied_once(tmp_path: Path, restore_file: Pat
     async with running(tmp_path / "data", maintenance=False) as solo:
         await filled(solo)
         _, opened = await solo.propose(
-            CommandKind.OPEN_SESSION, encode(OpenWriteSession(b"nonce", 60_000))
+            CommandKind.OPEN_SESSION, encode(OpenSessionBody(b"nonce", 60_000))
         )
         restore = solo.upload(restore_file)
         first, result = await solo.restore(restore, session=opened.session, sequence=1)

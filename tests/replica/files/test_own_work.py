@@ -9,7 +9,7 @@ import pytest
 from raftsql.raft.fitness import DiskMonitor, OwnWork
 from raftsql.replica.files import own_work
 from raftsql.replica.files.own_work import OwnWorkMeter
-from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
 from raftsql.sql.commands import Settings, Statement
 from raftsql_common import platform
 from tests.support.running_replica import FutureResponder, running
@@ -79,7 +79,7 @@ async def test_large_transaction_is_bulk_work_between_its_statements(
     monkeypatch.setattr(own_work, "BULK_BYTES", 1 << 20)
     async with running(tmp_path / "d") as node:
         loop, done = node.replica_loop, FutureResponder()
-        transaction = loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE)
+        transaction = loop.replica.scheduler.begin(Settings(0), mode=LockMode.IMMEDIATE)
         large = Statement("CREATE TABLE t AS SELECT zeroblob(9000000)")
         transaction.execute(TransactionRequest([large], done))
         loop.wake()

@@ -17,12 +17,20 @@ from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.health import Health
 from raftsql.replica.health import RepairStatus as Status
-from raftsql.replica.repair.rules import BACKOFF_MS, POLL_MS, Fetch, Reopen, Repair, Report, Wait
+from raftsql.replica.repair.rules import (
+    BACKOFF_MS,
+    POLL_MS,
+    Comparison,
+    FetchSnapshot,
+    Reopen,
+    Repair,
+    WaitAndRetry,
+)
 from raftsql.sql.access import NO_USERS, AddUser, Role
 from raftsql.sql.commands import CommandKind, encode, encode_command
 from raftsql.storage.datadir import RepairRecord
 
-BLOCKED = Wait(POLL_MS)
+BLOCKED = WaitAndRetry(POLL_MS)
 STUCK, DAMAGED = Health.STUCK, Health.DAMAGED
 
 
@@ -80,7 +88,9 @@ def test_fetches_from_majority_that_has_applied_the_entry() -> None:
     stuck = Subject().get_stuck()
     assert stuck.repair.polled() == [2, 3]
     assert stuck.repair.rejects_snapshots
-    assert stuck.next_action(Status(2, 10, STUCK), Status(3, 12, unchecked=9)) == Fetch([3, 2], 10)
+    assert stuck.next_action(Status(2, 10, STUCK), Status(3, 12, unchecked=9)) == FetchSnapshot(
+        [3, 2], 10
+    )
     assert not stuck.repair.rejects_snapshots
 
 
@@ -132,7 +142,7 @@ def test_waits_for_the_data_of_the_last_choice() -> None:
     stuck.commit(CommandKind.KEEP_DATA, 1)
     stuck.commit(CommandKind.KEEP_DATA, 2)
     assert stuck.next_action(Status(2, 13, kept=13), Status(3, 12)) == BLOCKED
-    assert stuck.next_action(Status(2, 14, kept=14), Status(3, 12)) == Fetch([2], 14)
+    assert stuck.next_action(Status(2, 14, kept=14), Status(3, 12)) == FetchSnapshot([2], 14)
 
 
 @pytest.mark.parametrize(("committed", "may_campaign_if_stuck"), [(12, True), (13, False)])
@@ -147,7 +157,7 @@ def test_campaigns_only_if_chosen_node_does_not_know_the_choice(
 
 
 def test_follows_choice_that_is_not_in_its_log() -> None:
-    assert Subject().get_stuck().next_action(Status(2, 90, kept=80)) == Fetch([2], 10)
+    assert Subject().get_stuck().next_action(Status(2, 90, kept=80)) == FetchSnapshot([2], 10)
 
 
 def test_knows_users_that_it_cannot_apply() -> None:
@@ -179,15 +189,15 @@ def test_pauses_between_consecutive_repairs() -> None:
     subject.repair.finish(0, was_replaced=True)
     subject.machine.applied = Position(11, 1)
     subject.get_stuck()
-    assert isinstance(subject.next_action(*majority, now_ms=BACKOFF_MS - 1), Wait)
+    assert isinstance(subject.next_action(*majority, now_ms=BACKOFF_MS - 1), WaitAndRetry)
     assert not subject.repair.blocked_by
-    assert subject.next_action(*majority, now_ms=BACKOFF_MS) == Fetch([2, 3], 12)
+    assert subject.next_action(*majority, now_ms=BACKOFF_MS) == FetchSnapshot([2, 3], 12)
 
 
 def in_minority() -> Subject:
     subject = Subject(5)
-    assert subject.repair.handle_report(Report(5, [1, 2, 3], [4])) is None
-    fault = subject.repair.handle_report(Report(5, [2, 3, 4], [1]))
+    assert subject.repair.handle_report(Comparison(5, [1, 2, 3], [4])) is None
+    fault = subject.repair.handle_report(Comparison(5, [2, 3, 4], [1]))
     assert fault is not None
     subject.repair.begin(fault)
     return subject
@@ -196,7 +206,7 @@ def in_minority() -> Subject:
 def test_minority_needs_a_snapshot_of_the_majority_with_all_its_writes() -> None:
     subject = in_minority()
     assert subject.next_action(Status(2, 8), Status(5, 12)) == BLOCKED
-    assert subject.next_action(Status(2, 9), Status(5, 12)) == Fetch([2], 9)
+    assert subject.next_action(Status(2, 9), Status(5, 12)) == FetchSnapshot([2], 9)
 
 
 def test_minority_serves_again_if_the_majority_cannot_replay_its_writes() -> None:
@@ -205,7 +215,7 @@ def test_minority_serves_again_if_the_majority_cannot_replay_its_writes() -> Non
 
 def test_ignores_report_about_data_that_was_replaced() -> None:
     repair = Subject(record=RepairRecord(copied=5)).repair
-    assert repair.handle_report(Report(5, [2, 3], [1])) is None
+    assert repair.handle_report(Comparison(5, [2, 3], [1])) is None
 
 
 def test_corrupted_page_is_repaired_from_any_healthy_node() -> None:
@@ -214,7 +224,7 @@ def test_corrupted_page_is_repaired_from_any_healthy_node() -> None:
     subject = Subject()
     subject.fail(error)
     assert subject.next_action(Status(2, 12, STUCK), Status(3, 8)) == BLOCKED
-    assert subject.next_action(Status(2, 12, STUCK), Status(3, 9)) == Fetch([3], 9)
+    assert subject.next_action(Status(2, 12, STUCK), Status(3, 9)) == FetchSnapshot([3], 9)
 
 
 def test_failure_outside_an_entry_only_reopens_the_database() -> None:

@@ -8,7 +8,7 @@ from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Append, AppendAccepted, VoteResponse
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue import batches
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, OpenWriteSession, encode
+from raftsql.sql.commands import CommandKind, Done, ErrorCode, OpenSessionBody, encode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command, noop
 from tests.support.write_paths import BOTH_PATHS, only_path
 
@@ -41,9 +41,7 @@ def test_batch_that_ends_early_preserves_write_order(leader: ReplicaHarness) -> 
     leader.write(INSERT, 1)
     leader.write("CREATE TABLE u (a)")
     session = RecordingReply()
-    leader.replica.write(
-        Write(CommandKind.OPEN_SESSION, encode(OpenWriteSession(b"n", 1)), session)
-    )
+    leader.replica.write(Write(CommandKind.OPEN_SESSION, encode(OpenSessionBody(b"n", 1)), session))
     later = [leader.write(INSERT, number) for number in (2, 3)]
     leader.pump()
     assert appended(leader) == [3]

@@ -23,7 +23,7 @@ from raftsql.replica.write_queue.claims import (
     RESERVATION_MS,
     is_superseded,
 )
-from raftsql.replica.write_queue.transactions import Mode
+from raftsql.replica.write_queue.transactions import LockMode
 from raftsql.sql.commands import CommandKind, ErrorCode, Settings, encode
 from raftsql_common.frames import Claim
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
@@ -55,7 +55,8 @@ def take_over(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
 def resume(leader: ReplicaHarness, claim: Claim) -> tuple[Client, RecordingReply]:
     scheduler = leader.replica.scheduler
     client = Client(
-        leader, scheduler.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE, previous_claim=claim)
+        leader,
+        scheduler.begin(Settings.FOREIGN_KEYS, mode=LockMode.IMMEDIATE, previous_claim=claim),
     )
     return client, client.execute()
 

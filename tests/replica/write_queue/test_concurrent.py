@@ -17,7 +17,7 @@ from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.scheduler import (
     UNCONTENDED_IDLE_MS,
 )
-from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, LockMode, TransactionRequest
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     CommandKind,
@@ -242,7 +242,7 @@ def test_denied_insert_reserves_no_rowids(node: ReplicaHarness) -> None:
         )
         node.settle()
     admin, guest = (
-        Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT))
+        Client(node, node.replica.scheduler.begin(settings, mode=LockMode.CONCURRENT))
         for settings in (of_user(Settings.FOREIGN_KEYS, user) for user in (1, 2))
     )
     assert admin.execute(INSERT).done.last_insert_rowid == 2
@@ -329,7 +329,7 @@ def test_falls_back_to_write_lock(
 def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     """Every trial would reopen the connection."""
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
-    client = Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT))
+    client = Client(node, node.replica.scheduler.begin(settings, mode=LockMode.CONCURRENT))
     assert client.execute("DELETE FROM t WHERE y LIKE 'x'").done
     assert node.replica.scheduler.concurrency.fallbacks == 1
     assert client.commit().done
@@ -339,7 +339,8 @@ def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
 def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client, other = (
-        Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT)) for _ in range(2)
+        Client(node, node.replica.scheduler.begin(settings, mode=LockMode.CONCURRENT))
+        for _ in range(2)
     )
     update = "UPDATE t SET x = x + 1 WHERE x = 1 OR x = 2"
     client.select("SELECT 'a' LIKE 'b' FROM other")
@@ -358,7 +359,8 @@ def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHa
 def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> None:
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client, other = (
-        Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT)) for _ in range(2)
+        Client(node, node.replica.scheduler.begin(settings, mode=LockMode.CONCURRENT))
+        for _ in range(2)
     )
     client.select("SELECT 'a' LIKE 'b' FROM other")
     for each in (other, client):

@@ -15,7 +15,11 @@ from raftsql.engine.statements import runner
 from raftsql.engine.writes.uncommitted import MAX_REDONE_SECONDS
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import (
+    LockMode,
+    ScheduledTransaction,
+    TransactionRequest,
+)
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
 from tests.support.replica_harness import ReplicaHarness
 from tests.support.running_replica import RunningReplica, running
@@ -35,7 +39,7 @@ class Node(RunningReplica):
         self.inline_updates += threading.current_thread() is threading.main_thread()
         return value
 
-    async def update_in(self, mode: Mode, count: int) -> ClientTransaction:
+    async def update_in(self, mode: LockMode, count: int) -> ScheduledTransaction:
         transaction = self.replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
         for _ in range(count):
             reply = FutureReply()
@@ -45,7 +49,7 @@ class Node(RunningReplica):
             await asyncio.sleep(0)
         return transaction
 
-    async def commit(self, transaction: ClientTransaction) -> None:
+    async def commit(self, transaction: ScheduledTransaction) -> None:
         reply = FutureReply()
         transaction.commit(Write(CommandKind.WRITE, b"", reply))
         self.replica_loop.wake()
@@ -78,7 +82,7 @@ async def test_writes_leave_event_loop_after_slow_one(node: Node) -> None:
 
 
 async def test_event_loop_runs_between_pipelined_statements(node: Node) -> None:
-    transaction = await node.update_in(Mode.IMMEDIATE, 1)
+    transaction = await node.update_in(LockMode.IMMEDIATE, 1)
     node.update_seconds, node.inline_updates = 0.03, 0
     replies = [FutureReply() for _ in range(20)]
     for reply in replies:
@@ -90,7 +94,7 @@ async def test_event_loop_runs_between_pipelined_statements(node: Node) -> None:
 
 async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> None:
     node.update_seconds = 0.005
-    transaction = await node.update_in(Mode.IMMEDIATE, 100)
+    transaction = await node.update_in(LockMode.IMMEDIATE, 100)
     await node.replica_loop.writer_thread.run(
         node.replica_loop.machine.uncommitted.roll_back_sqlite
     )
@@ -104,7 +108,7 @@ async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> Non
 async def test_long_transaction_is_not_risked_in_event_loop(node: Node) -> None:
     """A statement that exceeded its budget would make the transaction repeat all of its work."""
     node.update_seconds = MAX_REDONE_SECONDS / 32
-    transaction = await node.update_in(Mode.IMMEDIATE, 50)
+    transaction = await node.update_in(LockMode.IMMEDIATE, 50)
     assert node.inline_updates == 33
     await node.commit(transaction)
 

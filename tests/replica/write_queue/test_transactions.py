@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import RowPage
 from raftsql.replica.checkpoints.rules import LARGE_WAL_BYTES
 from raftsql.replica.requests import Read
 from raftsql.replica.write_queue.scheduler import MAX_READ_VIEW_AGE_MS, UNCONTENDED_IDLE_MS
@@ -84,7 +84,7 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
     for _ in range(3):
         single_node.advance(UNCONTENDED_IDLE_MS // 2 + 1)
         page = single_node.io.readers.next_page(rest)
-        assert isinstance(page, Page)
+        assert isinstance(page, RowPage)
     rest.close()
     single_node.advance(UNCONTENDED_IDLE_MS)
     assert client.select("SELECT 1").rows == [[1]]
@@ -181,11 +181,11 @@ def test_paged_result_stays_readable_after_transaction_ends(
     if writes:
         assert client.execute("UPDATE t SET y = 'new'").done.changes == 1
     page = single_node.io.readers.next_page(more)
-    assert isinstance(page, Page)
+    assert isinstance(page, RowPage)
     assert page.more is not None
     getattr(client, ends)()
     last = single_node.io.readers.next_page(page.more)
-    assert isinstance(last, Page)
+    assert isinstance(last, RowPage)
     assert decode_rows(last.rows)[-1] == [25_000, "old"]
     assert last.more is None
     assert single_node.io.readers.holds == 0

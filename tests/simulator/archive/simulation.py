@@ -19,7 +19,7 @@ from unittest.mock import AsyncMock, patch
 
 from raftsql.backup import rules
 from raftsql.backup.archive import PointInTime
-from raftsql.backup.archive_format import ArchiveError, BaseBackup, Segment, archive_files
+from raftsql.backup.archive_format import ArchiveError, ArchiveSegment, BaseBackup, archive_files
 from raftsql.backup.files import StoredFile
 from raftsql.cli import archive as cli
 from raftsql.engine import lineage
@@ -205,8 +205,10 @@ class Simulation:
             paths = [self._rng.choice(paths)]
         ledger, first = self._original.ledger, NEVER
         for file in archive_files(StoredFile(path.name, 0) for path in paths):
-            if isinstance(file, Segment | BaseBackup):
-                first = min(first, file.first - 1 if isinstance(file, Segment) else file.last)
+            if isinstance(file, ArchiveSegment | BaseBackup):
+                first = min(
+                    first, file.first - 1 if isinstance(file, ArchiveSegment) else file.last
+                )
             elif self.max_timelines < 1_000:
                 first = 0  # Only the marker may know the older timelines.
         for path in paths:

@@ -16,13 +16,13 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import RowPage
 from raftsql.engine.transactions.concurrent import SCHEMA_CHANGED
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.write_queue.transactions import (
     PING_TIMEOUT_MS,
-    ClientTransaction,
-    Mode,
+    LockMode,
+    ScheduledTransaction,
     TransactionRequest,
 )
 from raftsql.sql.commands import (
@@ -33,7 +33,7 @@ from raftsql.sql.commands import (
     ExecuteMany,
     Failed,
     Many,
-    OpenWriteSession,
+    OpenSessionBody,
     Settings,
     Statement,
     Work,
@@ -61,7 +61,7 @@ LOST = ErrorCode.OUTCOME_UNKNOWN
 UPDATE_BALLAST = "UPDATE ballast SET v = v + 1"
 """A statement whose result differs on a node that has lost rows to corruption."""
 
-MODES = (Mode.DEFERRED, Mode.IMMEDIATE, Mode.CONCURRENT, Mode.CONCURRENT)
+MODES = (LockMode.DEFERRED, LockMode.IMMEDIATE, LockMode.CONCURRENT, LockMode.CONCURRENT)
 MAX_PAUSE_US = 8 * MS
 """Maximum pause in microseconds before each request of a concurrent transaction.
 
@@ -118,7 +118,7 @@ class Request:
         )
         self._respond(Response(result=decode_result(result), index=index))
 
-    def page(self, page: Page, index: int, age_ms: int) -> None:
+    def page(self, page: RowPage, index: int, age_ms: int) -> None:
         if page.more is not None:
             page.more.close()
         self._respond(Response(rows=decode_rows(page.rows), index=index, age_ms=age_ms))
@@ -229,7 +229,7 @@ class Client:
         return self.sim.rng.choice(list(self.sim.processes.values()))
 
     def _open_session(self) -> Script:
-        body = encode(OpenWriteSession(b"client%d" % self.number, 1 << 40))
+        body = encode(OpenSessionBody(b"client%d" % self.number, 1 << 40))
         while True:
 
             def send(request: Request) -> None:
@@ -555,7 +555,7 @@ class Client:
         committed = yield from transaction.commit()
         if committed:
             self.sim.transactions += 1
-        if transaction.mode is Mode.CONCURRENT:
+        if transaction.mode is LockMode.CONCURRENT:
             self.sim.concurrent_commits[transaction.describe_commit(committed=committed)] += 1
         return committed
 
@@ -570,7 +570,7 @@ class Transaction:
     client: Client
     process: Process
     settings: Settings
-    mode: Mode
+    mode: LockMode
     may_fail: bool = False
     """Whether SQL errors are expected from the statements or the COMMIT, because the statements are
     random.
@@ -580,7 +580,7 @@ class Transaction:
 
     Schema changes are not considered.
     """
-    transaction: ClientTransaction | None = None
+    transaction: ScheduledTransaction | None = None
     incarnation: int = 0
 
     def execute(
@@ -630,7 +630,7 @@ class Transaction:
         return (yield from self._request(send))
 
     def _pause(self) -> Script:
-        if self.mode is Mode.CONCURRENT:
+        if self.mode is LockMode.CONCURRENT:
             yield self.client.sim.rng.randrange(1, MAX_PAUSE_US)
 
     def _request(self, send: Callable[[Request], None]) -> Generator[Any, Response, Response]:
@@ -683,7 +683,7 @@ class Transaction:
 
         yield from self._pause()
         rng = client.sim.rng
-        if self.mode is Mode.CONCURRENT and rng.random() < DEPOSE_PROBABILITY:
+        if self.mode is LockMode.CONCURRENT and rng.random() < DEPOSE_PROBABILITY:
             client.sim.timeline.after(rng.randrange(1, 3 * MS), client.sim.depose_leader)
         response = yield from self._request(send)
         while not isinstance(response.result, Done | Failed):

@@ -16,7 +16,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Diverged
 from raftsql.engine.transactions import concurrent
 from raftsql.engine.transactions.concurrent import ConcurrentTransaction
-from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.transactions.read_set import ReadSet
 from raftsql.engine.writes.replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
@@ -55,7 +55,7 @@ def _reads_do_not_wait(self: PendingReads, reads: list[Any]) -> None:
         self._serve(reads)
 
 
-def _compares_nothing(self: OpenTransaction, *_: Any, **__: Any) -> None:
+def _compares_nothing(self: OrdinaryTransaction, *_: Any, **__: Any) -> None:
     return None
 
 
@@ -259,7 +259,7 @@ BUGS: dict[str, Patch] = {
         PendingReads, "_serve_or_wait", _reads_do_not_wait,
     ),
     "a transaction writes without validating its reads": (
-        OpenTransaction, "find_changed_read", _compares_nothing,
+        OrdinaryTransaction, "find_changed_read", _compares_nothing,
     ),
     "only a transaction's last read is validated": (
         ReadSet, "add", _forgets_reads,
@@ -271,7 +271,7 @@ BUGS: dict[str, Patch] = {
         ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._InlineRunner),
     ),
     "a transaction writes on the inline path without validating its reads": (
-        OpenTransaction, "find_changed_read_inline", _compares_nothing,
+        OrdinaryTransaction, "find_changed_read_inline", _compares_nothing,
     ),
     "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
     "a retried write is applied again": (WriteSessions, "lookup", _finds_no_session_result),

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 from raftsql.raft.messages import NO_NODE, Envelope, NodeId, TimeoutNow
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.condition import Limitation
-from raftsql.replica.handover import Handover, Phase
+from raftsql.replica.handover import Handover, HandoverPhase
 from raftsql.replica.requests import RequestError
 from raftsql.replica.vacuum import VacuumStatus
-from raftsql.replica.vacuum_round import Finish, Start, VacuumRound
+from raftsql.replica.vacuum_round import Finish, StartPeer, VacuumRound
 from tests.simulator.replicas.process import Process
 from tests.simulator.timeline import MS
 
@@ -84,11 +84,11 @@ class Maintenance:
             self._sim.crashed(process)
 
         assert process.replica is not None
-        process.replica.condition.set(Limitation.STOPPING, True)
+        process.replica.limitations.set(Limitation.STOPPING, True)
         self.hand_over(process, NO_NODE, partial(process.later, MS, exit_process))
 
     def check_sent(self, process: Process, envelope: Envelope) -> None:
-        if isinstance(envelope.message, TimeoutNow) and _is_in(process, Phase.TRANSFERRING):
+        if isinstance(envelope.message, TimeoutNow) and _is_in(process, HandoverPhase.TRANSFERRING):
             node, successor = process.node, self._sim.processes[envelope.target]
             assert node is not None
             has_stepped_down = node.leader != node.id
@@ -99,7 +99,7 @@ class Maintenance:
     def check_lock(self, process: Process) -> None:
         assert process.replica is not None
         if process.replica.lock.is_closed:
-            assert _is_in(process, Phase.DRAINING, Phase.TRANSFERRING), (
+            assert _is_in(process, HandoverPhase.DRAINING, HandoverPhase.TRANSFERRING), (
                 f"handover: the write lock of node {process.id} stays closed"
             )
 
@@ -151,7 +151,7 @@ class Maintenance:
                 self.outcomes["vacuum"] += 1
             return
         pause = partial(leader.later, step.ms * MS, partial(self._ask_peers, leader, round_))
-        if isinstance(step, Start):
+        if isinstance(step, StartPeer):
             unreached = {n for n in self._sim.processes if n != leader.id and not responses.get(n)}
             self._call(leader, round_, step.node, lambda _: pause(), start=unreached)
         else:
@@ -208,6 +208,6 @@ class Maintenance:
                 )
 
 
-def _is_in(process: Process, *phases: Phase) -> bool:
+def _is_in(process: Process, *phases: HandoverPhase) -> bool:
     assert process.replica is not None
     return any(handover.phase in phases for handover in process.replica.handovers)

@@ -7,9 +7,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftsql.raft.messages import NO_NODE
-from raftsql.replica.handover import GRACE_MS, MAX_DRAIN_MS, Phase
+from raftsql.replica.handover import GRACE_MS, MAX_DRAIN_MS, HandoverPhase
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import (
+    LockMode,
+    ScheduledTransaction,
+    TransactionRequest,
+)
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
 from tests.simulator.replicas.process import Process
 from tests.simulator.timeline import MS
@@ -34,23 +38,29 @@ def stop_during_vacuum(sim: ReplicaSimulation) -> None:
 
 def crash_successor(sim: ReplicaSimulation) -> None:
     """Crash the successor in each phase of a handover, and once more when it campaigns."""
-    for phase in (Phase.FINDING, Phase.GRACE, Phase.DRAINING, Phase.TRANSFERRING, None):
+    for phase in (
+        HandoverPhase.FINDING,
+        HandoverPhase.GRACE,
+        HandoverPhase.DRAINING,
+        HandoverPhase.TRANSFERRING,
+        None,
+    ):
         _crash_successor_in(sim, phase)
         sim.settle()
 
 
-def _crash_successor_in(sim: ReplicaSimulation, phase: Phase | None) -> None:
+def _crash_successor_in(sim: ReplicaSimulation, phase: HandoverPhase | None) -> None:
     leader = _leader(sim)
     successor = next(p for p in sim.processes.values() if p is not leader)
-    if phase is Phase.FINDING:
+    if phase is HandoverPhase.FINDING:
         successor.pause()
         sim.advance(200)
     blocker = _begin(leader)  # An open transaction prolongs GRACE and DRAINING.
     handover = sim.maintenance.hand_over(leader, successor.id)
     assert handover is not None
     leader.pump()
-    for passed in (Phase.GRACE, Phase.DRAINING):
-        if phase is Phase.FINDING:
+    for passed in (HandoverPhase.GRACE, HandoverPhase.DRAINING):
+        if phase is HandoverPhase.FINDING:
             break
         _step_until(sim, partial(lambda wanted: handover.phase is wanted, passed), passed.name)
         if phase is passed:
@@ -84,7 +94,7 @@ def write_throughout_vacuum(sim: ReplicaSimulation) -> None:
     sim.workload_running, sim.vacuum_us = False, MS
     sim.wait(lambda: not sim.active_clients, "all clients to finish")
     leader, reply = _leader(sim), RecordingReply()
-    transaction = _begin(leader, Mode.IMMEDIATE)
+    transaction = _begin(leader, LockMode.IMMEDIATE)
     request = TransactionRequest([Statement("UPDATE ballast SET v = 7")], RecordingReply())
     leader.post(leader.incarnation, partial(transaction.execute, request, None))
     sim.maintenance.vacuum()
@@ -104,7 +114,7 @@ def replay_slowly_during_handover(sim: ReplicaSimulation) -> None:
     blocker = _begin(leader)
     handover = sim.maintenance.hand_over(leader, NO_NODE)
     assert handover is not None
-    _step_until(sim, lambda: handover.phase is Phase.GRACE, "a successor")
+    _step_until(sim, lambda: handover.phase is HandoverPhase.GRACE, "a successor")
     successor = sim.processes[handover.successor]
     successor.submit_to_writer(lambda: None, short=False, duration_us=350 * MS)
     sim.advance(100)
@@ -117,7 +127,7 @@ def _leader(sim: ReplicaSimulation) -> Process:
     return leader
 
 
-def _begin(leader: Process, mode: Mode = Mode.DEFERRED) -> ClientTransaction:
+def _begin(leader: Process, mode: LockMode = LockMode.DEFERRED) -> ScheduledTransaction:
     assert leader.replica is not None
     return leader.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
 

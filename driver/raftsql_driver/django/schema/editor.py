@@ -29,7 +29,7 @@ from django.db.backends.sqlite3 import schema as sqlite
 from django.db.backends.utils import strip_quotes
 from django.db.models import CheckConstraint, Index, UniqueConstraint, Value
 
-from raftsql_driver.django.schema.foreign_keys import Changes
+from raftsql_driver.django.schema.foreign_keys import TableChanges
 from raftsql_driver.django.schema.introspection import breaks_sqlite_backend
 from raftsql_driver.django.schema.notices import Notices
 from raftsql_driver.sql.checks import is_volatile
@@ -97,7 +97,7 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             if not self.collect_sql:
                 # Nothing retries a migration, so it must not conflict.
                 stack.enter_context(self.connection.isolated("SERIALIZABLE IMMEDIATE"))
-            changes = Changes(self._query)
+            changes = TableChanges(self._query)
             super().__enter__()
             # SQLite's `__exit__` checks every foreign key, and doesn't roll back if it fails.
             stack.callback(self.connection.enable_constraint_checking)
@@ -115,7 +115,7 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
         stack.__exit__(*exception)
 
     @contextmanager
-    def _checking_foreign_keys(self, changes: Changes) -> Iterator[None]:
+    def _checking_foreign_keys(self, changes: TableChanges) -> Iterator[None]:
         """Record the block's statements. If it succeeds, check them and run the deferred SQL."""
         driver = self.connection.connection
         with driver.observed(changes.record) as is_observing:

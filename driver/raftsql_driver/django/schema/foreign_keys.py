@@ -2,11 +2,11 @@
 
 A migration runs with foreign keys off, and Django's SQLite backend checks all of them at its end.
 That scans the whole database under the write lock. But a foreign key can only break if its child
-table gains a value, or its parent table loses one. `Changes` therefore watches every statement of
-the connection, whether it comes from the schema editor, `RunSQL` or `RunPython`.
+table gains a value, or its parent table loses one. `TableChanges` therefore watches every statement
+of the connection, whether it comes from the schema editor, `RunSQL` or `RunPython`.
 
-The result may name too many tables, but never too few. For that reason `Changes` only ever adds
-names, so it needn't know whether a statement has failed or was rolled back.
+The result may name too many tables, but never too few. For that reason `TableChanges` only ever
+adds names, so it needn't know whether a statement has failed or was rolled back.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ WHERE parent.type = 'table' AND listed."unique" AND NOT listed.partial AND liste
 ORDER BY 1, 2"""
 
 
-class Changes:
+class TableChanges:
     """What the statements of one migration may have done to each table."""
 
     def __init__(self, query: Query) -> None:
