@@ -31,7 +31,7 @@ from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.remote import TransactionClient
+from raftsql_driver.transactions.transaction_client import TransactionClient
 
 try:
     from opentelemetry import trace

@@ -17,7 +17,7 @@ from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.replica.database import IncrementalSync
 from raftsql.util.progress import REPORT_SECONDS
 from raftsql_common.compression import compressed
-from raftsql_driver.sql.export import copy_script
+from raftsql_driver.dumps.export import copy_script
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import left_out_note, receive
 from raftsql_shell.output import CommandError, ProgressLine

@@ -3,7 +3,7 @@
 from django.core import checks
 
 from raftsql_driver.django.base import DatabaseWrapper
-from raftsql_driver.django.checks import check_retry_middleware
+from raftsql_driver.django.middleware_check import check_retry_middleware
 
 checks.register(check_retry_middleware)
 

@@ -15,7 +15,7 @@ from functools import partial
 from raftsql.raft.interface import NodeView
 from raftsql.raft.ready import Save
 from raftsql.replica.executor import SerialExecutor
-from raftsql.replica.files.stores import Stores
+from raftsql.replica.files.startup import Stores
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.journal import Journal

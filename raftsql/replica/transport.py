@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from raftsql.raft.messages import Envelope, Message, NodeId
 from raftsql.raft.ready import RoleChange
 from raftsql.replica.files.install import FetchedSnapshot
-from raftsql.replica.health import RepairStatus
+from raftsql.replica.repair_status import RepairStatus
 from raftsql.replica.vacuum import VacuumStatus
 from raftsql.sql.commands import Restore
 

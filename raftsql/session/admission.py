@@ -14,15 +14,6 @@ import apsw
 from msgspec import Struct
 
 from raftsql.sql import classify, tree
-from raftsql.sql.admission import (
-    RejectedValue,
-    StatementCache,
-    StatementInfo,
-    check_length,
-    check_many,
-    check_script,
-    check_statement,
-)
 from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, StatementKind
 from raftsql.sql.commands import (
     MAX_STATEMENTS,
@@ -34,6 +25,15 @@ from raftsql.sql.commands import (
     Settings,
     Statement,
     encode,
+)
+from raftsql.sql.request_checks import (
+    RejectedValue,
+    StatementCache,
+    StatementInfo,
+    check_length,
+    check_many,
+    check_script,
+    check_statement,
 )
 from raftsql.util.shortages import with_descriptor
 from raftsql.util.threads import start_daemon

@@ -13,8 +13,8 @@ from raftsql.auth.authenticator import Authenticator, AuthError, Caller
 from raftsql.replica.database import Database, RequestError
 from raftsql.session.forwarding import Forwardable
 from raftsql.sql.access import Access, Role
-from raftsql.sql.admission import RejectedValue
 from raftsql.sql.commands import ErrorCode, Settings, of_user
+from raftsql.sql.request_checks import RejectedValue
 from raftsql_common import frames
 
 _UserFrame = frames.Run | frames.Commit | frames.OpenWriteSession | frames.Watch

@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final
 
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS, literal
+from raftsql_driver.dumps.export import Style, Warn, walk
 from raftsql_driver.errors import TransactionLost, TransactionTimeout
-from raftsql_driver.sql.export import Style, Warn, walk
 from raftsql_shell.output import CommandError
 
 if TYPE_CHECKING:

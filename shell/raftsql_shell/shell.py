@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
 from raftsql_driver.conninfo import ConnInfo, consistency_level, database_name, to_url
-from raftsql_driver.sql.dumps import DumpLoader
+from raftsql_driver.dumps.loader import DumpLoader
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted, plan_tree
 from raftsql_shell.output import CommandError, Output, fold, format_error, pluralize, reason

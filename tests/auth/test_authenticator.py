@@ -40,8 +40,8 @@ from raftsql.sql.access import (
     User,
     apply_change,
 )
-from raftsql.sql.admission import RejectedValue
 from raftsql.sql.commands import Settings
+from raftsql.sql.request_checks import RejectedValue
 from raftsql_common import frames, scram
 
 LOCAL_PEER = "ipv4:127.0.0.1:5000"

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import raftsql
 from raftsql_common.tokens import quoted
-from raftsql_driver.sql.export import copy_script
+from raftsql_driver.dumps.export import copy_script
 from raftsql_driver.testing import clean
 from raftsql_shell.dump import dump
 from tests.driver.fake import FakeServer

@@ -12,7 +12,7 @@ import pytest
 from raftsql.engine.files import checksum
 from raftsql.engine.sqlite import system_tables
 from raftsql_common.sqlite_config import PRAGMAS
-from raftsql_driver.sql.export import copy_script
+from raftsql_driver.dumps.export import copy_script
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 
 

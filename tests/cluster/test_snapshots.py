@@ -24,7 +24,7 @@ from raftsql.raft.membership import AddMember
 from raftsql.replica.database import Database, RaftSnapshot
 from raftsql.replica.files import compaction, file_store
 from raftsql.replica.files.compaction import LogLimits
-from raftsql.replica.files.stores import open_stores
+from raftsql.replica.files.startup import open_stores
 from raftsql.replica.interface.files import DatabaseFiles
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.storage.datadir import DataDir, Identity

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("django")
 
 from raftsql_driver.django.compiler.long_lists import MAX_SHORT_LIST, pack_long_lists
-from raftsql_driver.sql import batches
+from raftsql_driver.orm import insert_batches
 from tests.django.models import Account, Owner, create
 
 from django import VERSION  # isort: skip
@@ -124,7 +124,7 @@ def test_inserts_have_larger_batches_than_updates(database: Any, items: list[Ite
 
 @pytest.mark.skipif(VERSION >= (6,), reason="Django's own batches are large")
 def test_large_objects_keep_small_batches() -> None:
-    items = [Item(name="x" * (batches.MAX_INSERT_BYTES // 100))] * 1_000
+    items = [Item(name="x" * (insert_batches.MAX_INSERT_BYTES // 100))] * 1_000
     assert default_database.ops.bulk_batch_size(Item._meta.fields, items) == 999 // 4
 
 

@@ -46,7 +46,7 @@ CONSTANTS = {
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
     "Time since the local node": "raftsql_driver.local.replica.MAX_AGE_SECONDS",
     "Time to wait for the local node": "raftsql_driver.local.reads.CATCH_UP_MS",
-    "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
+    "Size of a string": "raftsql.sql.request_checks.MAX_LENGTH",
     "Length of a statement": "raftsql_common.tokens.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
     "Estimated depth of a statement": "raftsql.sql.nesting.MAX_DEPTH",
@@ -54,8 +54,8 @@ CONSTANTS = {
         "raftsql.sql.commands.MAX_STATEMENTS raftsql.session.admission.MAX_SCRIPT_CHARACTERS"
     ),
     "Size of a statement or script": "raftsql_driver.state.MAX_BODY_BYTES",
-    "Parameters per statement": "raftsql.sql.admission.MAX_PARAMETERS",
-    "Values per request": "raftsql.sql.admission.MAX_VALUES",
+    "Parameters per statement": "raftsql.sql.request_checks.MAX_PARAMETERS",
+    "Values per request": "raftsql.sql.request_checks.MAX_VALUES",
     "Size of a transaction": "raftsql_common.frames.MAX_TRANSACTION_BYTES",
     "Results compared for": (
         "raftsql.engine.transactions.read_set.MAX_RECORDED_READS "
@@ -104,7 +104,7 @@ CONSTANTS = {
     "Time to reclaim": (
         f"{CLAIMS}.RESERVATION_ROUND_TRIPS {CLAIMS}.RESERVATION_MS {CLAIMS}.MAX_RESERVATION_MS"
     ),
-    "Replay of a transaction": "raftsql_driver.transactions.remote.MAX_EXTRA_HOLD_S",
+    "Replay of a transaction": "raftsql_driver.transactions.transaction_client.MAX_EXTRA_HOLD_S",
     "Age of a replayed": f"{CLAIMS}.MAX_CLOCK_AGE_MS",
     "Size of a concurrent transaction": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
     "Duration of a statement in a concurrent": (

@@ -16,9 +16,9 @@ from raftsql.engine.sqlite.clock_vfs import UNIX_EPOCH_JULIAN_MS
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry
 from raftsql.sql import commands
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Pinned, Rejected
 from raftsql.sql.commands import Done, Failed
+from raftsql.sql.request_checks import statement_info
 from tests.engine.matrix import CASES, Case
 from tests.support.engine import CLOCK_MS, Harness, Log, dump
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import raftsql
 from raftsql_common.routing import MAIN
-from raftsql_driver.transactions import remote
+from raftsql_driver.transactions import transaction_client
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.checkers import logs
@@ -328,13 +328,13 @@ def _counting_resumptions(outcome: Outcome) -> Iterator[None]:
         outcome.not_resumed += record.msg.startswith("could not replay")
         return False
 
-    remote.log.setLevel(logging.INFO)
-    remote.log.addFilter(count)
+    transaction_client.log.setLevel(logging.INFO)
+    transaction_client.log.addFilter(count)
     try:
         yield
     finally:
-        remote.log.removeFilter(count)
-        remote.log.setLevel(logging.NOTSET)
+        transaction_client.log.removeFilter(count)
+        transaction_client.log.setLevel(logging.NOTSET)
 
 
 def _logs_of(nodes: FaultyNodes) -> dict[int, str]:

@@ -20,7 +20,6 @@ from raftsql.engine.files.restore import HARMLESS_INTEGRITY_ERRORS
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import Admission, AdmittedRequest
-from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import StatementKind, leading_word
 from raftsql.sql.commands import (
     STATEMENT_SETTINGS,
@@ -33,6 +32,7 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
+from raftsql.sql.request_checks import StatementCache
 from raftsql_common.frames import Run, Work
 from raftsql_common.sqlite_config import DB_CONFIG, READER_CONFIG
 from raftsql_common.tokens import Control, quoted, tokenize

@@ -22,7 +22,7 @@ import apsw
 from raftsql import engine
 from raftsql.cli.main import main
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.writes.replay import replay as original_replay
+from raftsql.engine.writes.log_replay import replay as original_replay
 from raftsql.raft.messages import Entry
 from raftsql.replica.files.file_store import PartialFile
 

@@ -17,9 +17,9 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.files.vacuum import vacuum
 from raftsql.raft.fitness import FreeSpace
 from raftsql.replica.checkpoints.rules import Sample
-from raftsql.replica.condition import Limitations
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
+from raftsql.replica.limitations import Limitations
 from raftsql.sql.commands import Done, ErrorCode, Failed
 from raftsql.storage import journal
 from raftsql_common.frames import StatementOptions, Timeouts

@@ -16,7 +16,7 @@ from raftsql.raft.messages import (
     SnapshotMeta,
 )
 from raftsql.replica import replica
-from raftsql.replica.health import Health
+from raftsql.replica.repair_status import Health
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, READER_APPLY_MS
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import Consistency, Done, ErrorCode

@@ -9,9 +9,9 @@ import pytest
 
 from raftsql.session import admission
 from raftsql.session.admission import Admission, AdmittedRequest
-from raftsql.sql.admission import RejectedValue, StatementCache
 from raftsql.sql.classify import DeterminismMode, StatementKind
 from raftsql.sql.commands import ErrorCode, Failed, decode_script
+from raftsql.sql.request_checks import RejectedValue, StatementCache
 from raftsql_common.frames import Many, Run, Statement, Work, encode
 from raftsql_common.tokens import Control
 
@@ -114,7 +114,7 @@ def test_rejects_oversized_body_before_decoding(
 def test_rejects_oversized_statement_before_parsing(
     validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftsql.sql.admission.MAX_STATEMENT_CHARACTERS", 20)
+    monkeypatch.setattr("raftsql.sql.request_checks.MAX_STATEMENT_CHARACTERS", 20)
     long = "SELECT " + "1" * 20
     many = Run(1, Work.MANY, encode(Many(long, [])))
     for run in (single(long), many, script("SELECT 1", long)):

@@ -15,7 +15,7 @@ import pytest
 import raftsql
 from raftsql_common.frames import MAX_TRANSACTION_BYTES
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
-from raftsql_driver.sql.export import INSERT_CHARACTERS
+from raftsql_driver.dumps.export import INSERT_CHARACTERS
 from raftsql_shell import restore
 from raftsql_shell.dump import TRANSACTION_CHARACTERS, dump
 from raftsql_shell.output import CommandError

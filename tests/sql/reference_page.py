@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from raftsql.sql import allowlist
-from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import Explanation
 from raftsql.sql.classify import DeterminismMode, Rejected
+from raftsql.sql.request_checks import statement_info
 
 PAGE = Path(__file__).parents[2] / "docs/reference/sql.md"
 

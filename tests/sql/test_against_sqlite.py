@@ -10,9 +10,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftsql.sql.admission import StatementInfo, statement_info
 from raftsql.sql.allowlist import FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, RANDOM_FUNCTIONS
 from raftsql.sql.classify import Pinned, Rejected, StatementKind
+from raftsql.sql.request_checks import StatementInfo, statement_info
 from tests.sql import statements as s
 from tests.sql.sqlite import Witness
 

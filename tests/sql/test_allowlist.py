@@ -9,8 +9,8 @@ import pytest
 
 from raftsql.engine.functions.registry import add_functions
 from raftsql.sql import allowlist
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import FixedSetting, SettingChange, StatementKind
+from raftsql.sql.request_checks import statement_info
 
 READS = (
     allowlist.SCHEMA_PRAGMAS,

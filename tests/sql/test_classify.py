@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
     DeterminismMode,
     Rejected,
@@ -16,6 +15,7 @@ from raftsql.sql.classify import (
     line_and_column,
     rejection_message,
 )
+from raftsql.sql.request_checks import statement_info
 from raftsql_common.tokens import Control, TokenKind, ascii_upper, parse_control, tokenize
 from tests.sql.statements import TRANSACTIONS
 

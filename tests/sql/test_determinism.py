@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, StatementKind
+from raftsql.sql.request_checks import statement_info
 from tests.sql import statements as s
 
 DETERMINISTIC = [

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftsql.sql import admission, classify, repeats
-from raftsql.sql.admission import StatementCache, statement_info
+from raftsql.sql import classify, repeats, request_checks
 from raftsql.sql.classify import DeterminismMode, Pinned, Rejected
 from raftsql.sql.normalize import normalize
+from raftsql.sql.request_checks import StatementCache, statement_info
 
 LISTS = [
     ("SELECT a FROM t WHERE a IN ({})", ", ", "?"),
@@ -30,7 +30,7 @@ def test_all_lengths_share_one_validation_and_one_normalized_text(
     template: str, separator: str, item: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     validate = Mock(wraps=statement_info)
-    monkeypatch.setattr(admission, "statement_info", validate)
+    monkeypatch.setattr(request_checks, "statement_info", validate)
     cache = StatementCache()
     texts = [template.format(separator.join([item] * length)) for length in (2, 1, 7, 3_000)]
     for text in texts:

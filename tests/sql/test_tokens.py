@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql.sql import classify
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind
+from raftsql.sql.request_checks import statement_info
 from raftsql_common import tokens
 from raftsql_common.tokens import KEYWORDS, TokenKind, split, tokenize
 

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from raftsql.sql import tree
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, single_statement
+from raftsql.sql.request_checks import statement_info
 from raftsql.sql.tree import Outline, outline_of
 from tests.sql import statements as s
 

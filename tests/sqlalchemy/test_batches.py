@@ -15,7 +15,7 @@ from sqlalchemy.dialects import sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import FlushError
 
-from raftsql_driver.sql import batches
+from raftsql_driver.orm import insert_batches
 from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
 
 pytestmark = pytest.mark.e2e
@@ -130,7 +130,7 @@ def test_subquery_sees_earlier_rows(engine: Engine) -> None:
 
 
 def test_large_flush_is_split(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "MAX_INSERT_BYTES", 900)
+    monkeypatch.setattr(insert_batches, "MAX_INSERT_BYTES", 900)
     sent = create(engine, TABLE)
     with Session(engine) as session:
         ids = flush(session, [Note(body=body.ljust(100)) for body in BODIES])

@@ -14,7 +14,7 @@ from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import Database
 from raftsql.replica.files.compaction import LogLimits
 from raftsql.replica.files.install import FetchedSnapshot, FileMissing
-from raftsql.replica.files.stores import Stores, bootstrap_cluster, open_stores
+from raftsql.replica.files.startup import Stores, bootstrap_cluster, open_stores
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write

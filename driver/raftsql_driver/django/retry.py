@@ -24,8 +24,8 @@ from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.django.base import DatabaseWrapper
 from raftsql_driver.django.request_state import RequestState
 from raftsql_driver.errors import SerializationFailure, TransactionLost
-from raftsql_driver.transactions.remote import SERIALIZABLE
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
+from raftsql_driver.transactions.transaction_client import SERIALIZABLE
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from raftsql_driver.sql.statements import Control, StatementTraits, statement_tr
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.remote import TransactionClient
+from raftsql_driver.transactions.transaction_client import TransactionClient
 
 
 class ManagedTransactions(TransactionControl):

@@ -31,7 +31,7 @@ from raftsql_driver import errors
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
 from raftsql_driver.functions import adapters
 from raftsql_driver.functions.callbacks import ClientFeatures, Need, SchemaRow
-from raftsql_driver.sql import in_process
+from raftsql_driver.in_process import queries
 
 MAX_COPY_BYTES: Final = 64 << 20
 """Maximum size of the copy, including its indexes, and also of the query's result."""
@@ -111,7 +111,7 @@ class QueryCopy:
 
     def _connect(self) -> apsw.Connection:
         database = apsw.Connection(":memory:")
-        in_process.configure(database)
+        queries.configure(database)
         database.pragma("page_size", PAGE_BYTES)
         database.pragma("max_page_count", MAX_COPY_BYTES // PAGE_BYTES)
         database.pragma("foreign_keys", False)
@@ -191,13 +191,13 @@ class QueryCopy:
 
         self._database.authorizer = record
         try:
-            self._columns = in_process.describe(
+            self._columns = queries.describe(
                 self._database, self._query.sql, self._query.parameters
             )
         finally:
             self._database.authorizer = None
         calls -= {key.name for key in self._query.features.added}
-        if forbidden := calls & in_process.FORBIDDEN_FUNCTIONS:
+        if forbidden := calls & queries.FORBIDDEN_FUNCTIONS:
             raise errors.NotSupportedError(f"{min(forbidden).lower()}() is not allowed")
         for table in sorted(reads, reverse=True):
             self._reject_internal(table)
@@ -207,7 +207,7 @@ class QueryCopy:
         """Reject a table that would describe the copy instead of the cluster's database."""
         name = ascii_upper(table)
         is_own = any(each.name == table for each in self._created)
-        if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in in_process.NODE_TABLES):
+        if not is_own and (name.startswith(_INTERNAL_PREFIXES) or name in queries.NODE_TABLES):
             raise self._unsupported(f"read SQLite's internal table {table}")
 
     def _create(self, relation: SchemaRow) -> None:
@@ -278,7 +278,7 @@ class QueryCopy:
         """Run the query, and return its columns and rows. Any thread may call this method."""
         with self._running, closing(self._database):
             cursor = self._database.execute(self._query.sql, self._query.parameters)
-            rows = in_process.fetch(cursor, MAX_COPY_BYTES)
+            rows = queries.fetch(cursor, MAX_COPY_BYTES)
         if rows is None:
             raise self._too_large("its result", "return fewer rows")
         return self._columns, rows

@@ -26,14 +26,14 @@ from raftsql_driver.functions.callbacks import (
     has_time_zone_modifier,
     rejection,
 )
+from raftsql_driver.in_process.requirement import require_apsw
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.conversion import Parameters
-from raftsql_driver.sql.requirement import require_apsw
 from raftsql_driver.sql.statements import StatementTraits, statement_traits
 from raftsql_driver.state import NO_OVERRIDES, ConnectionState, Overrides
 from raftsql_driver.steps import Compute, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.remote import TransactionClient
+from raftsql_driver.transactions.transaction_client import TransactionClient
 
 _SCHEMA_SQL: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE type IN ('table', 'view', 'index', 'trigger') AND sql IS NOT NULL"""

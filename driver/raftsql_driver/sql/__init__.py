@@ -1,1 +1,1 @@
-"""SQL text and values: classifies statements, converts values and translates dumps."""
+"""Classifies statements, and converts their parameters and results."""

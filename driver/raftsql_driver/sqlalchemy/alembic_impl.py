@@ -15,7 +15,7 @@ from alembic.ddl.impl import DefaultImpl
 from sqlalchemy import CheckConstraint, Constraint
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
-from raftsql_driver.sql.checks import is_volatile
+from raftsql_driver.orm.check_constraints import is_volatile
 
 _SQLiteImpl: Any = DefaultImpl.get_by_dialect(SQLiteDialect())
 

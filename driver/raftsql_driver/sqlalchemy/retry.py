@@ -18,8 +18,8 @@ from sqlalchemy.orm import Session, sessionmaker
 from raftsql_driver.connection.aio import retry_async
 from raftsql_driver.connection.blocking import retry
 from raftsql_driver.errors import SerializationFailure
-from raftsql_driver.transactions.remote import SERIALIZABLE
 from raftsql_driver.transactions.retries import MAX_RETRIES
+from raftsql_driver.transactions.transaction_client import SERIALIZABLE
 
 if TYPE_CHECKING:  # This import requires greenlet, which is optional in SQLAlchemy 2.1.
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker

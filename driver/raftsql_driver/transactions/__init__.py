@@ -2,8 +2,9 @@
 
 - `control` decides when a connection's transactions begin and end. Start reading there.
 - `blocks` implements the `transaction()` and `pipeline()` context managers on top of `control`.
-- `remote` is the protocol for one transaction.
-- `transcript` records a transaction, so that `remote` can resume it after a leader change.
+- `transaction_client` is the protocol for one transaction.
+- `transcript` records a transaction, so that `transaction_client` can resume it after a leader
+  change.
 - `retries` decides whether a whole transaction is run again.
 - `bulk` wraps a large `executemany` in a transaction that the application never sees.
 """

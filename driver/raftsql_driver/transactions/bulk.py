@@ -23,8 +23,8 @@ from raftsql_driver.errors import (
 from raftsql_driver.failover.retries import ClusterView, StatementResult, write
 from raftsql_driver.sql.conversion import Chunk
 from raftsql_driver.steps import Pause, Steps
-from raftsql_driver.transactions.remote import TransactionClient
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
+from raftsql_driver.transactions.transaction_client import TransactionClient
 
 
 class SpooledChunks:

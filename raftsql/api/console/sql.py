@@ -33,7 +33,6 @@ from raftsql.api.console.service import ConsoleRequest
 from raftsql.session.sql import limits
 from raftsql.session.sql.results import Rows, RowStream
 from raftsql.session.sql.session import SqlSession
-from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
     DeterminismMode,
     Deterministic,
@@ -43,6 +42,7 @@ from raftsql.sql.classify import (
     ValidationResult,
     rejection_message,
 )
+from raftsql.sql.request_checks import statement_info
 from raftsql_common.tokens import WORD, ScriptStatement, split, tokenize
 from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.errors import Error, TimedOut, Unavailable

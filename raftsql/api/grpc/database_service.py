@@ -20,8 +20,8 @@ from raftsql.session.admission import Admission
 from raftsql.session.sql.limits import MemoryCharge
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession
-from raftsql.sql.admission import RejectedValue
 from raftsql.sql.classify import StatementKind
+from raftsql.sql.request_checks import RejectedValue
 from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.embedded import Prepared
 from raftsql_driver.errors import Error

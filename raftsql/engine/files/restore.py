@@ -42,9 +42,9 @@ from raftsql.engine.statements.schema_rules import MAX_SHOWN_CHARACTERS, violati
 from raftsql.engine.transactions.ordinary import DONE
 from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.raft.messages import Entry, Position
-from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import DeterminismMode, StatementKind
+from raftsql.sql.request_checks import statement_info
 from raftsql_common.backup_label import NewerBackup, read_label, remove_label
 from raftsql_common.file_header import (
     FILE_HEADER_BYTES,

@@ -30,7 +30,6 @@ import apsw
 from raftsql.engine.errors import with_code
 from raftsql.engine.functions import regexp, vectors
 from raftsql.engine.functions.seeded_random import SeededRandom
-from raftsql.sql.admission import MAX_INTEGER, MAX_LENGTH, MIN_INTEGER
 from raftsql.sql.allowlist import (
     ADDED_AGGREGATES,
     ADDED_FUNCTIONS,
@@ -41,6 +40,7 @@ from raftsql.sql.allowlist import (
     UNSTABLE_FUNCTIONS,
     Explanation,
 )
+from raftsql.sql.request_checks import MAX_INTEGER, MAX_LENGTH, MIN_INTEGER
 
 MAX_DATE_LENGTH: Final = 100
 

@@ -13,8 +13,8 @@ import apsw
 
 from raftsql.engine.errors import with_code
 from raftsql.engine.sqlite.authorizer import Authorizer
-from raftsql.sql.admission import MAX_INTEGER
 from raftsql.sql.commands import Counters, Effects
+from raftsql.sql.request_checks import MAX_INTEGER
 
 _TOTAL_WITH_VIRTUAL_TABLES: Final = (
     "total_changes() is not allowed in a write while the database has virtual tables, because their"

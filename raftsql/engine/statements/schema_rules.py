@@ -12,11 +12,11 @@ from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.sqlite.shadow_tables import RTREE_MODULES, layout_of, reserved_names
 from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.access import CATALOG_TABLES, fold_name
-from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import TABLE_FUNCTIONS, table_rejection
 from raftsql.sql.classify import leading_word
 from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, find_deep_view
 from raftsql.sql.random_names import find_dependency, find_dependency_of_view, random_columns
+from raftsql.sql.request_checks import statement_info
 from raftsql_common.tokens import MAX_TOKENS, ascii_upper, quoted, tokenize
 
 MAX_SCHEMA_BYTES: Final = 64 << 20

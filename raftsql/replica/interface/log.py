@@ -12,7 +12,7 @@ from raftsql.raft.interface import NodeView
 from raftsql.raft.messages import Entry, Position
 from raftsql.replica.files.background_jobs import BackgroundJobs
 from raftsql.replica.files.compaction import LogCompaction
-from raftsql.replica.files.stores import Stores
+from raftsql.replica.files.startup import Stores
 from raftsql.replica.requests import RequestError
 from raftsql.sql.access import Access
 from raftsql.sql.commands import ErrorCode

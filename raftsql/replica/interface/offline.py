@@ -12,7 +12,7 @@ from raftsql.engine.statements.headers import header_of, kind_of
 from raftsql.raft.membership import Membership, decode
 from raftsql.raft.messages import Entry, EntryKind, HardState, NodeId, Position
 from raftsql.replica.files.install import missing, restore_file_of
-from raftsql.replica.files.stores import Stores, open_stores
+from raftsql.replica.files.startup import Stores, open_stores
 from raftsql.sql.commands import CommandKind, encode, encode_command
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftsql.raft.messages import NodeId
-from raftsql.replica.maintenance import WriteSessionExpiry
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import RequestError
+from raftsql.replica.session_expiry import WriteSessionExpiry
 from raftsql.replica.transport import Transport
 from raftsql.replica.vacuum import VacuumStatus
 from raftsql.replica.vacuum_round import Finish, StartPeer, VacuumRound

@@ -33,8 +33,8 @@ from msgspec import Struct
 from raftsql.engine.errors import DatabaseCorrupted, Diverged, is_repairable
 from raftsql.raft.interface import RepairInputs
 from raftsql.raft.messages import NodeId
-from raftsql.replica.health import Health, RepairStatus
 from raftsql.replica.repair.lookahead import Lookahead
+from raftsql.replica.repair_status import Health, RepairStatus
 from raftsql.replica.replica import Replica
 from raftsql.sql.access import Access
 from raftsql.storage.datadir import RepairRecord

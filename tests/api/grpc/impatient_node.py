@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from raftsql.api.grpc import database_service
 from raftsql.cli.main import main
-from raftsql.replica.maintenance import WriteSessionExpiry
+from raftsql.replica.session_expiry import WriteSessionExpiry
 from raftsql_driver.failover.retries import budget_ms
 from tests.api.grpc.client import SECONDS
 

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES, MAX_STATEMENTS
-from raftsql.sql.admission import MAX_PARAMETERS
+from raftsql.sql.request_checks import MAX_PARAMETERS
 from raftsql_proto import database_pb2 as wire
 from tests.api.grpc import impatient_node
 from tests.api.grpc.client import SECONDS, Client, Failure, failure, rows_of, value

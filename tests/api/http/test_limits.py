@@ -17,8 +17,8 @@ from raftsql.api.http import exchange
 from raftsql.api.http.api import Api
 from raftsql.limits import budget, quota
 from raftsql.net import http_connections
-from raftsql.replica.maintenance import EXPIRY_INTERVAL_MS
 from raftsql.replica.requests import CommandReply, Write
+from raftsql.replica.session_expiry import EXPIRY_INTERVAL_MS
 from raftsql.server import web
 from raftsql.server.settings import SettingsError
 from raftsql.session.sql.limits import PAGE_BYTES

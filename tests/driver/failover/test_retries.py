@@ -14,8 +14,8 @@ from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.execution.cursor_base import RemainingRows
 from raftsql_driver.failover import retries, session
-from raftsql_driver.transactions.remote import REPLAY_DISABLED, TransactionClient
 from raftsql_driver.transactions.retries import TransactionRetries
+from raftsql_driver.transactions.transaction_client import REPLAY_DISABLED, TransactionClient
 from tests.driver.scripted import (
     LATE,
     LOST,

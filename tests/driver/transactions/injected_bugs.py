@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.replica.write_queue.transactions import ScheduledTransaction
-from raftsql_driver.transactions import remote, transcript
+from raftsql_driver.transactions import transaction_client, transcript
 
 
 def no_comparison(patch: pytest.MonkeyPatch) -> None:
@@ -13,8 +13,10 @@ def no_comparison(patch: pytest.MonkeyPatch) -> None:
 
 
 def doubt_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    retries = remote.Retries
-    patch.setattr(remote, "Retries", lambda *arguments, **_: retries(*arguments, idempotent=True))
+    retries = transaction_client.Retries
+    patch.setattr(
+        transaction_client, "Retries", lambda *arguments, **_: retries(*arguments, idempotent=True)
+    )
 
 
 def any_claim_is_honored(patch: pytest.MonkeyPatch) -> None:

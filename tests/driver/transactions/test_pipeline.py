@@ -14,7 +14,7 @@ from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, Cursor
 from raftsql_driver.network import protocol
-from raftsql_driver.transactions import remote
+from raftsql_driver.transactions import transaction_client
 from tests.driver import fake
 from tests.driver.fake import FakeServer
 
@@ -288,7 +288,7 @@ def test_transaction_cannot_commit_without_its_unsent_statements(
 
     table.execute("BEGIN")
     table.execute("SELECT 1")
-    monkeypatch.setattr(remote, "ensure_session", fail)
+    monkeypatch.setattr(transaction_client, "ensure_session", fail)
     with table.pipeline():
         table.execute(INSERT, ("x",))
         for _ in range(2):

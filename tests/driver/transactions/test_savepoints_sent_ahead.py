@@ -13,7 +13,7 @@ import pytest
 import raftsql
 from raftsql import Connection
 from raftsql_driver.failover.session import Routes
-from raftsql_driver.transactions.remote import MAX_SENT_AHEAD
+from raftsql_driver.transactions.transaction_client import MAX_SENT_AHEAD
 from tests.driver.fake import FakeServer
 from tests.support.admin_cluster import AdminCluster
 

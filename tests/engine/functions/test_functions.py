@@ -275,8 +275,8 @@ def test_indexes_and_generated_columns_allow_only_stable_functions(
 
 
 def test_strict_mode_rejects_random_and_order_dependent_functions() -> None:
-    from raftsql.sql.admission import statement_info
     from raftsql.sql.classify import DeterminismMode, Rejected
+    from raftsql.sql.request_checks import statement_info
 
     for text in ("UPDATE t SET a = rand()", "INSERT INTO t SELECT any_value(a) FROM u"):
         assert isinstance(statement_info(text, DeterminismMode.STRICT).validation, Rejected)

@@ -20,7 +20,7 @@ CONSTANTS: Final = {
     "raftsql.backup.rules.BASE_MS": 10_000,
     "raftsql.replica.checkpoints.rules.MAX_WAL_BYTES": 2 << 20,
     "raftsql.replica.checkpoints.rules.MAX_WAL_FILE_BYTES": 6 << 20,
-    "raftsql.replica.maintenance.EXPIRY_INTERVAL_MS": 5_000,
+    "raftsql.replica.session_expiry.EXPIRY_INTERVAL_MS": 5_000,
     "raftsql.replica.reads.worker_pool.IDLE_MS": 3_000,
     "raftsql.storage.journal.SEGMENT_BYTES": 1 << 20,
 }

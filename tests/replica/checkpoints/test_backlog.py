@@ -24,7 +24,7 @@ from raftsql.replica.files.background_jobs import ScanPurpose
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
 from raftsql.replica.files.file_store import NoSpace
 from raftsql.replica.files.shared_database import SharedDatabase
-from raftsql.replica.files.stores import open_stores
+from raftsql.replica.files.startup import open_stores
 from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind

@@ -18,7 +18,7 @@ from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.files.snapshot import Disk
 from raftsql.raft.messages import Entry, HardState, Position
 from raftsql.replica.checkpoints.compactor import Compactor
-from raftsql.replica.files.stores import Stores, open_stores
+from raftsql.replica.files.startup import Stores, open_stores
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files

@@ -15,8 +15,6 @@ from raftsql.engine.errors import DatabaseCorrupted, Diverged, StateMachineStopp
 from raftsql.raft.log import Log
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, EntryKind, Position
-from raftsql.replica.health import Health
-from raftsql.replica.health import RepairStatus as Status
 from raftsql.replica.repair.rules import (
     BACKOFF_MS,
     POLL_MS,
@@ -26,6 +24,8 @@ from raftsql.replica.repair.rules import (
     Repair,
     WaitAndRetry,
 )
+from raftsql.replica.repair_status import Health
+from raftsql.replica.repair_status import RepairStatus as Status
 from raftsql.sql.access import NO_USERS, AddUser, Role
 from raftsql.sql.commands import CommandKind, encode, encode_command
 from raftsql.storage.datadir import RepairRecord

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.replica.maintenance import EXPIRY_INTERVAL_MS, WriteSessionExpiry
 from raftsql.replica.requests import CommandReply, Write
+from raftsql.replica.session_expiry import EXPIRY_INTERVAL_MS, WriteSessionExpiry
 from raftsql.sql.commands import CommandKind, ErrorCode, encode
 from tests.support.replica_harness import ReplicaHarness
 

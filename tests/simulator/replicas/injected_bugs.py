@@ -18,7 +18,7 @@ from raftsql.engine.transactions import concurrent
 from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.transactions.read_set import ReadSet
-from raftsql.engine.writes.replay import replay, replay_requests
+from raftsql.engine.writes.log_replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
 from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.engine.writes.uncommitted import Executed, UncommittedWork
@@ -29,8 +29,8 @@ from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
 from raftsql.raft.progress import Progress
 from raftsql.replica.handover import Handover
-from raftsql.replica.health import RepairStatus
 from raftsql.replica.repair.rules import Repair
+from raftsql.replica.repair_status import RepairStatus
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
 from raftsql.replica.vacuum import LocalVacuum, VacuumStatus
 from raftsql.replica.vacuum_round import VacuumRound

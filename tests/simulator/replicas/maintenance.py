@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 
 from raftsql.raft.messages import NO_NODE, Envelope, NodeId, TimeoutNow
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.condition import Limitation
 from raftsql.replica.handover import Handover, HandoverPhase
+from raftsql.replica.limitations import Limitation
 from raftsql.replica.requests import RequestError
 from raftsql.replica.vacuum import VacuumStatus
 from raftsql.replica.vacuum_round import Finish, StartPeer, VacuumRound

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftsql.backup.backups import NodeChecksum, comparison_report, repair_report
-from raftsql.replica.health import Health
+from raftsql.replica.repair_status import Health
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql.commands import CommandKind, encode
 from tests.simulator.replicas.process import Process

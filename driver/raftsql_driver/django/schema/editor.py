@@ -32,7 +32,7 @@ from django.db.models import CheckConstraint, Index, UniqueConstraint, Value
 from raftsql_driver.django.schema.foreign_keys import TableChanges
 from raftsql_driver.django.schema.introspection import breaks_sqlite_backend
 from raftsql_driver.django.schema.notices import Notices
-from raftsql_driver.sql.checks import is_volatile
+from raftsql_driver.orm.check_constraints import is_volatile
 
 _LENGTH: Final = re.compile(r"(?<=char)\(\d+\)", re.IGNORECASE)
 

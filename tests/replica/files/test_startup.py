@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.raft.messages import ORIGIN, Entry, EntryKind, HardState, Position
-from raftsql.replica.files.stores import DatabaseBehind, Stores, open_stores, reconcile_journal
+from raftsql.replica.files.startup import DatabaseBehind, Stores, open_stores, reconcile_journal
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.errors import JournalLost
 from raftsql.storage.files import Files

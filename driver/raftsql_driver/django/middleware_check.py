@@ -1,4 +1,4 @@
-"""The backend's system check, which Django runs with commands such as `runserver` and `migrate`."""
+"""Warns about a missing retry middleware. Django runs this check with commands such as `migrate`."""
 
 from __future__ import annotations
 

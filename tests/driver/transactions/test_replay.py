@@ -15,7 +15,7 @@ import raftsql
 from raftsql import TransactionLost
 from raftsql_common.frames import Commit
 from raftsql_driver.django.transactions import ManagedTransactions
-from raftsql_driver.transactions import remote, transcript
+from raftsql_driver.transactions import transaction_client, transcript
 from tests.driver.transactions import injected_bugs
 from tests.driver.transactions.virtual_cluster import Moment, World, virtual_cluster
 
@@ -171,13 +171,13 @@ def test_lock_is_lost_to_an_unrelated_write(world: World, when: str) -> None:
 
 def test_idle_holder_resumes_after_each_of_many_crashes(world: World) -> None:
     connection = begun(world, "IMMEDIATE")
-    for _ in range(remote.MAX_RESUMPTIONS + 1):
+    for _ in range(transaction_client.MAX_RESUMPTIONS + 1):
         world.crash()
         other(world).execute(READ)
         world.wait(200)
         connection.execute(INCREMENT)
     connection.commit()
-    assert counter(world) == remote.MAX_RESUMPTIONS + 1
+    assert counter(world) == transaction_client.MAX_RESUMPTIONS + 1
 
 
 @pytest.mark.parametrize(
@@ -307,7 +307,7 @@ def test_slow_reads_are_not_moved_under_the_lock(
     slow = f"{READ} AS slow"
 
     def take_half_the_limit() -> None:
-        end = world.now() + remote.MAX_EXTRA_HOLD_S / 2
+        end = world.now() + transaction_client.MAX_EXTRA_HOLD_S / 2
         world.until(lambda: world.now() > end)
 
     def next_fault(frame: Any) -> tuple[Moment | None, Callable[[], None]]:
@@ -469,7 +469,7 @@ def test_first_write_after_djangos_deferred_savepoint_needs_no_claim(world: Worl
 
 
 def test_logs_each_attempt(world: World, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, remote.log.name)
+    caplog.set_level(logging.INFO, transaction_client.log.name)
     connection = begun(world, "DEFERRED", READ)
     world.crash()
     connection.execute("SELECT random()")
@@ -478,6 +478,8 @@ def test_logs_each_attempt(world: World, caplog: pytest.LogCaptureFixture) -> No
     world.crash()
     with pytest.raises(TransactionLost):
         connection.execute(READ)
-    success, failure = (each.message for each in caplog.records if each.name == remote.log.name)
+    success, failure = (
+        each.message for each in caplog.records if each.name == transaction_client.log.name
+    )
     assert "replayed" in success
     assert "statement 2" in failure

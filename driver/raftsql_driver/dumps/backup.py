@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from raftsql_common.exact_rows import Query
 from raftsql_common.tokens import literal
+from raftsql_driver.dumps.export import InsertRows, Style, walk
 from raftsql_driver.errors import NotSupportedError
-from raftsql_driver.sql.export import InsertRows, Style, walk
 
 _NATIVE_ADAPTERS: Final = [(kind, sqlite3.PrepareProtocol) for kind in (int, float, str, bytes)]
 

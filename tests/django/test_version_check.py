@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("django")
 
-from raftsql_driver.django.validation import NEWEST_TESTED
+from raftsql_driver.django.version_check import NEWEST_TESTED
 from tests.django.conftest import configured
 
 from django.core import checks  # isort: skip

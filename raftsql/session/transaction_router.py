@@ -35,9 +35,9 @@ from raftsql.session.forwarding import LEADER_LOST, Forwardable
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import STEP, RequestKind
 from raftsql.session.open_requests import OpenRequests, Responder
-from raftsql.sql.admission import RejectedValue
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, Done, ErrorCode, Settings
+from raftsql.sql.request_checks import RejectedValue
 from raftsql_common import frames
 from raftsql_common.frames import Begin
 from raftsql_common.tokens import Control

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftsql_common.exact_rows import Query, tagged_rows
 from raftsql_common.tokens import WORD, ascii_upper, literal, quoted, terminated, tokenize
+from raftsql_driver.dumps.loader import VirtualTable
 from raftsql_driver.errors import NotSupportedError
-from raftsql_driver.sql.dumps import VirtualTable
 
 Warn: TypeAlias = Callable[[str], None]
 

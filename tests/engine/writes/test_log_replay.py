@@ -22,7 +22,6 @@ from raftsql.engine.statements.runner import Statements
 from raftsql.engine.transactions.ordinary import ABORTED
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.admission import check_statement
 from raftsql.sql.commands import (
     CommandKind,
     Done,
@@ -33,6 +32,7 @@ from raftsql.sql.commands import (
     encode,
     of_user,
 )
+from raftsql.sql.request_checks import check_statement
 from tests.support.engine import Harness, dump, execute
 from tests.support.write_paths import BOTH_PATHS
 

@@ -1,4 +1,4 @@
-"""The health of a replica's database, and how a node reports it to the other nodes."""
+"""What a node reports to the other nodes about the health of its database."""
 
 from __future__ import annotations
 

@@ -14,8 +14,8 @@ import apsw
 import pytest
 
 import raftsql
-from raftsql_driver.sql.dumps import translate_script
-from raftsql_driver.sql.export import copy_script
+from raftsql_driver.dumps.export import copy_script
+from raftsql_driver.dumps.loader import translate_script
 from raftsql_driver.sql.statements import split
 from tests.support.nodes import Nodes
 

@@ -1,4 +1,4 @@
-"""The backend's system check."""
+"""The warning about a missing retry middleware."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The backend's system check, which `migrate`, `test` and `check --database` run."""
+"""Warns about an untested release of Django, in `migrate`, `test` and `check --database`."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.sql.admission import (
+from raftsql.sql.request_checks import (
     MAX_INTEGER,
     MAX_PARAMETERS,
     MIN_INTEGER,

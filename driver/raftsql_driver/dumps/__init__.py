@@ -1,0 +1,1 @@
+"""Copies a database out of the cluster, and loads SQLite's dumps into it."""

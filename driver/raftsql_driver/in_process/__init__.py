@@ -1,0 +1,1 @@
+"""SQLite in the application's process, for local reads and Python functions."""

@@ -1,0 +1,1 @@
+"""What the SQLAlchemy dialect and the Django backend share."""
