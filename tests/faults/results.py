@@ -93,8 +93,8 @@ class Result:
     writes: int
     executed: int
     inline: int
-    resumed: int
-    not_resumed: int
+    replayed: int
+    not_replayed: int
     """See `Outcome` for these four counts."""
     work: list[WorkloadCounts]
     faults: list[FaultImpact]
@@ -139,8 +139,8 @@ def result_of(outcome: Outcome) -> Result:
         writes=len(outcome.writes()),
         executed=outcome.executed,
         inline=outcome.inline,
-        resumed=outcome.resumed,
-        not_resumed=outcome.not_resumed,
+        replayed=outcome.replayed,
+        not_replayed=outcome.not_replayed,
         work=work,
         faults=faults,
         longest=longest_of(pauses),

@@ -88,9 +88,9 @@ class Outcome:
     """The number of writes and transactions that the leaders have executed."""
     inline: int = 0
     """The number of those that took only the inline path."""
-    resumed: int = 0
-    """The number of transactions that the driver has resumed after a leader change."""
-    not_resumed: int = 0
+    replayed: int = 0
+    """The number of transactions that the driver has replayed after a leader change."""
+    not_replayed: int = 0
 
     @property
     def operations(self) -> int:
@@ -148,7 +148,7 @@ class Run:
     def run(self) -> Outcome:
         """Run the test, and return its outcome."""
         nodes = FaultyNodes(self.network, self._count, bug=self._bug, flags=self._flags)
-        with nodes, injected_in_clients(self._bug), _counting_resumptions(self.outcome):
+        with nodes, injected_in_clients(self._bug), _counting_replays(self.outcome):
             for database in self._databases[1:]:
                 nodes.create_database(database)
             asyncio.run(self._run(nodes))
@@ -322,10 +322,10 @@ class Run:
 
 
 @contextmanager
-def _counting_resumptions(outcome: Outcome) -> Iterator[None]:
+def _counting_replays(outcome: Outcome) -> Iterator[None]:
     def count(record: logging.LogRecord) -> bool:
-        outcome.resumed += record.msg.startswith("replayed")
-        outcome.not_resumed += record.msg.startswith("could not replay")
+        outcome.replayed += record.msg.startswith("replayed")
+        outcome.not_replayed += record.msg.startswith("could not replay")
         return False
 
     transaction_client.log.setLevel(logging.INFO)

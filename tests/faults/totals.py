@@ -38,8 +38,8 @@ class Totals:
             f"{faults} faults, {violations} violations ({', '.join(self._environments())})",
             "",
             f"{inline_share(*results):.0%} of the writes and transactions took the inline path.",
-            f"The driver replayed {sum(item.resumed for item in results)} lost transactions, and "
-            f"could not replay {sum(item.not_resumed for item in results)}.",
+            f"The driver replayed {sum(item.replayed for item in results)} lost transactions, and "
+            f"could not replay {sum(item.not_replayed for item in results)}.",
             "",
             *self._rounds(),
             "",

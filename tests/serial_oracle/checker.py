@@ -1,7 +1,7 @@
 """Checks a history against the *oracle*, which runs one transaction at a time on sqlite3.
 
-The invariant is that **no application can tell that its transaction was resumed, or that others ran
-at the same time.** The checker shares no code with the driver or the nodes.
+The invariant is that **no application can tell that its transaction was replayed, or that others
+ran at the same time.** The checker shares no code with the driver or the nodes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Warns about a missing retry middleware. Django runs this check with commands such as `migrate`."""
+"""Warns about a missing retry middleware, in commands such as `runserver` and `migrate`."""
 
 from __future__ import annotations
 

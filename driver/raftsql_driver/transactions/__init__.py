@@ -3,7 +3,7 @@
 - `control` decides when a connection's transactions begin and end. Start reading there.
 - `blocks` implements the `transaction()` and `pipeline()` context managers on top of `control`.
 - `transaction_client` is the protocol for one transaction.
-- `transcript` records a transaction, so that `transaction_client` can resume it after a leader
+- `transcript` records a transaction, so that `transaction_client` can replay it after a leader
   change.
 - `retries` decides whether a whole transaction is run again.
 - `bulk` wraps a large `executemany` in a transaction that the application never sees.

@@ -24,7 +24,7 @@ that the attempt starts keeps a copy of the context."""
 
 
 def shared_lost_leaders() -> LostLeaders:
-    """Return the count of lost leaders for a transaction that the driver is about to resume.
+    """Return the count of lost leaders for a transaction that the driver is about to replay.
 
     A retry helper repeats the same statements, so it shares its count. Otherwise a statement that
     crashes leaders would get further attempts.

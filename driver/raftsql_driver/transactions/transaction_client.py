@@ -5,7 +5,7 @@ driver retries only the first statement and COMMIT. The first statement is safe 
 application hasn't seen any result yet. COMMIT is safe because it has a sequence number, like any
 other write.
 
-If a leader change ends the transaction, the driver *resumes* it: it repeats the `transcript` in a
+If a leader change ends the transaction, the driver *replays* it: it repeats the `transcript` in a
 new transaction, and then the request that failed. A COMMIT is repeated only after it is known not
 to have been applied. If that is impossible, the transaction is `lost` and can only be rolled back.
 
@@ -77,7 +77,7 @@ from raftsql_driver.transactions.retries import shared_lost_leaders
 from raftsql_driver.transactions.transcript import Exchange, RowDigest, Transcript
 
 log: Final = logging.getLogger("raftsql.transactions")
-"""Receives the outcome of each attempt to resume a transaction, at the INFO level."""
+"""Receives the outcome of each attempt to replay a transaction, at the INFO level."""
 
 BEGINS: Final = {
     "": Begin.DEFERRED,
@@ -103,15 +103,15 @@ response arrives."""
 MAX_SENT_AHEAD: Final = 32
 """Maximum number of statements whose responses have not been checked."""
 
-MAX_RESUMPTIONS: Final = 3
-"""Maximum number of attempts to resume a transaction in one call."""
+MAX_REPLAYS: Final = 3
+"""Maximum number of attempts to replay a transaction in one call."""
 
 MAX_CLAIM_PAUSE_S: Final = 0.02
 """Maximum pause between the retries of the write lock's holder, which must reach a new leader while
 the lock is reserved."""
 
 MAX_EXTRA_HOLD_S: Final = 1.0
-"""Maximum time for which a resumed transaction holds the write lock to repeat the requests that
+"""Maximum time for which a replayed transaction holds the write lock to repeat the requests that
 first ran without it. All other writers wait in the meantime."""
 
 _HELD_TOO_LONG: Final = (
@@ -133,8 +133,8 @@ _BEGIN: Final = pack("BEGIN", None)
 
 
 @dataclass(slots=True, eq=False)
-class _Resumptions:
-    """The attempts to resume a transaction in one call."""
+class _Replays:
+    """The attempts to replay a transaction in one call."""
 
     count: int = 0
     lost_leaders: LostLeaders = field(default_factory=shared_lost_leaders)
@@ -146,11 +146,11 @@ class _Resumptions:
             self.lost_leaders.add(loss._lost)
         if self.lost_leaders.max_term:
             return "one of its statements may have crashed the leader"
-        return f"it was lost {self.count} times" if self.count > MAX_RESUMPTIONS else ""
+        return f"it was lost {self.count} times" if self.count > MAX_REPLAYS else ""
 
 
-class _NotResumable(Exception):
-    """The transaction can't be resumed, for the reason in the message."""
+class _NotReplayable(Exception):
+    """The transaction can't be replayed, for the reason in the message."""
 
 
 @dataclass(slots=True, eq=False)
@@ -170,7 +170,7 @@ class _Pipeline:
 
 @dataclass(slots=True, eq=False)
 class TransactionAttempt:
-    """A transaction as one leader knows it. Each retry or resumption begins a new attempt."""
+    """A transaction as one leader knows it. Each retry or replay begins a new attempt."""
 
     number: int = field(default_factory=_next_number)
     node: str = ""
@@ -196,7 +196,7 @@ class TransactionClient:
     """The error that made the transaction unusable, or None. After such an error, only a rollback
     is allowed. Only `lose` sets it, and a retry clears it."""
     _may_be_failover: bool = False
-    """Whether a leader change may have caused `lost`, so that the transaction may resume."""
+    """Whether a leader change may have caused `lost`, so that the transaction may be replayed."""
     has_failed_statement: bool = False
     span: Any = None
     """The transaction's tracing span, and the span that was current in the application when the
@@ -240,7 +240,7 @@ class TransactionClient:
             may_be_failover = code in TRANSIENT and code != ErrorCode.OVERLOADED
         return self.lose(_error_of(outcome), may_be_failover=may_be_failover)
 
-    def _may_resume(self, error: Exception) -> TypeGuard[TransactionLost]:
+    def _may_replay(self, error: Exception) -> TypeGuard[TransactionLost]:
         """Return whether `error` has lost the transaction, and may be due to a leader change."""
         return error is self.lost and self._may_be_failover
 
@@ -271,20 +271,20 @@ class TransactionClient:
         return (yield from self.finish(request, (yield from self._outcome_of(request))))
 
     def finish(self, request: Request, outcome: Any) -> Steps[StatementResult]:
-        """Return a statement's result. After a leader change, resume, and run it again."""
-        resumptions = None
+        """Return a statement's result. After a leader change, replay the transaction first."""
+        replays = None
         while True:
             try:
                 yield from self._confirm(request.deadline)
                 return self.unpack_result(request, outcome)
             except TransactionLost as error:
-                if request.pipelined or not self._may_resume(error):
+                if request.pipelined or not self._may_replay(error):
                     raise
                 loss = error
             if type(outcome) is Lost and outcome.sent:  # `loss` may belong to an earlier request.
                 loss._lost = outcome
-            resumptions = resumptions or _Resumptions()
-            yield from self._resume(loss, resumptions, request.deadline)
+            replays = replays or _Replays()
+            yield from self._replay(loss, replays, request.deadline)
             request = self.make_request(request.frame, request.deadline)
             outcome = yield from self._outcome_of(request)
 
@@ -318,7 +318,7 @@ class TransactionClient:
                 self._unpack(wait, (yield from self._outcome_of(wait)))
         except Error as error:
             error.add_note("the error belongs to an earlier SAVEPOINT or RELEASE")
-            self.lose(error, may_be_failover=self._may_resume(error))
+            self.lose(error, may_be_failover=self._may_replay(error))
             raise
 
     def _prepare_to_lock(self, deadline: float, *, reads: bool) -> Steps[None]:
@@ -546,7 +546,7 @@ class TransactionClient:
         if self.reads_only:
             yield self.abort()
             return 0
-        resumptions = None
+        replays = None
         while True:
             try:
                 return (yield from self._commit(deadline, None))
@@ -554,17 +554,17 @@ class TransactionClient:
                 raise
             except Error as error:  # Nothing was committed.
                 loss = error
-            if not self._may_resume(loss):
+            if not self._may_replay(loss):
                 yield from self._confirm(deadline)  # An earlier error may explain why.
                 raise loss
             try:
                 yield from self._confirm(deadline)
             except Error as earlier:
-                if not self._may_resume(earlier):
+                if not self._may_replay(earlier):
                     raise
                 loss.__notes__ = earlier.__notes__
-            resumptions = resumptions or _Resumptions()
-            yield from self._resume(loss, resumptions, deadline)
+            replays = replays or _Replays()
+            yield from self._replay(loss, replays, deadline)
 
     def _commit(self, deadline: float, pipeline: _Pipeline | None) -> Steps[int]:
         while True:
@@ -672,18 +672,16 @@ class TransactionClient:
         attempt = self.attempt
         return Send(attempt.node, Rollback(next_id(), attempt.number, revoke), attempt.serial)
 
-    # Resuming after a leader change.
+    # Transaction replay after a leader change.
 
-    def _resume(
-        self, loss: TransactionLost, resumptions: _Resumptions, deadline: float
-    ) -> Steps[None]:
+    def _replay(self, loss: TransactionLost, replays: _Replays, deadline: float) -> Steps[None]:
         """Continue in a new transaction that has the same results, or else raise `loss`."""
         cause = loss
-        while not (reason := self.transcript.obstacle or resumptions.next_obstacle(cause)):
+        while not (reason := self.transcript.obstacle or replays.next_obstacle(cause)):
             try:
                 yield from self._repeat_transcript(deadline)
-            except (Error, _NotResumable) as error:
-                if not self._may_resume(error):
+            except (Error, _NotReplayable) as error:
+                if not self._may_replay(error):
                     reason = str(error)
                     break
                 log.info("a transaction was lost again during its replay: %s", error)
@@ -696,7 +694,7 @@ class TransactionClient:
             log.info("could not replay a transaction: %s", reason)
             loss.args = (f"cannot replay a lost transaction ({reason}): {loss}",)
         self.lose(loss)
-        if resumptions.count and reason == INTERRUPTED:  # A helper would retry `loss`.
+        if replays.count and reason == INTERRUPTED:  # A helper would retry `loss`.
             raise QueryCancelled("the transaction was canceled during its replay") from loss
         raise loss
 
@@ -707,10 +705,10 @@ class TransactionClient:
         try:
             yield self._start_over()
             self.lost = None
-            self._check_resumable()
+            self._check_replayable()
             has_lock = yield from self._reopen(exchanges[0].run, deadline)
             yield from self._repeat_all(exchanges, deadline, has_lock=has_lock)
-            self._check_resumable()
+            self._check_replayable()
         except BaseException:
             # The order matters: a signal between these steps leaves the attempt lost but open, so
             # that nothing can commit it, and the application's rollback still reaches the node.
@@ -719,10 +717,10 @@ class TransactionClient:
             self.attempt = TransactionAttempt()
             raise
 
-    def _check_resumable(self) -> None:
+    def _check_replayable(self) -> None:
         """Stop if another thread or task has closed or interrupted the connection."""
         if reason := self.transcript.obstacle:
-            raise _NotResumable(reason)
+            raise _NotReplayable(reason)
 
     def _reopen(self, first: Run, deadline: float) -> Steps[bool]:
         """Begin with the settings and counters of `first`. Return whether that took the lock."""
@@ -734,34 +732,34 @@ class TransactionClient:
         _, response = yield from self._open(run, deadline, (), reads=True)
         if claim is not None:
             if response.claim is None:
-                raise _NotResumable("the user may no longer write")
+                raise _NotReplayable("the user may no longer write")
             self.transcript.claim = response.claim
         return response.claim is not None
 
     def _repeat_all(
         self, exchanges: list[Exchange], deadline: float, *, has_lock: bool
     ) -> Steps[None]:
-        """Run requests again at their earlier times. Raise _NotResumable if a result differs."""
+        """Run requests again at their earlier times. Raise _NotReplayable if a result differs."""
         # A request without a recorded time uses the previous request's, or the first recorded one.
         # The current time would carry over to all later requests, because time never goes backward.
         clock_ms = next((each.clock_ms for each in exchanges if each.clock_ms), 0)
         hold_until = self.state.clock() + MAX_EXTRA_HOLD_S
         for number, exchange in enumerate(exchanges, 1):
-            self._check_resumable()
+            self._check_replayable()
             clock_ms = exchange.clock_ms or clock_ms
             if has_lock and not exchange.held_lock and hold_until < deadline:
                 is_same = yield from self._repeat_briefly(exchange, clock_ms, hold_until)
             else:
                 is_same = yield from self._repeat(exchange, clock_ms, deadline)
             if not is_same:
-                raise _NotResumable(f"the result of statement {number} has changed")
+                raise _NotReplayable(f"the result of statement {number} has changed")
 
     def _repeat_briefly(self, exchange: Exchange, clock_ms: int, until: float) -> Steps[bool]:
-        """Like `_repeat`, but raise _NotResumable unless the request has finished by `until`."""
+        """Like `_repeat`, but raise _NotReplayable unless the request has finished by `until`."""
         if self.state.clock() < until:
             with suppress(TimedOut):
                 return (yield from self._repeat(exchange, clock_ms, until))
-        raise _NotResumable(_HELD_TOO_LONG)
+        raise _NotReplayable(_HELD_TOO_LONG)
 
     def _repeat(self, exchange: Exchange, clock_ms: int, deadline: float) -> Steps[bool]:
         """Run a request again, and return whether its result is the same."""

@@ -1,4 +1,4 @@
-"""Mistakes in resuming a transaction, which the tests must detect."""
+"""Mistakes in replaying a transaction, which the tests must detect."""
 
 from __future__ import annotations
 

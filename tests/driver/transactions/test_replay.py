@@ -1,4 +1,4 @@
-"""Transactions that the driver resumes after a leader change."""
+"""Transactions that the driver replays after a leader change."""
 
 from __future__ import annotations
 
@@ -169,15 +169,15 @@ def test_lock_is_lost_to_an_unrelated_write(world: World, when: str) -> None:
     assert counter(world) == 0
 
 
-def test_idle_holder_resumes_after_each_of_many_crashes(world: World) -> None:
+def test_idle_holder_replays_after_each_of_many_crashes(world: World) -> None:
     connection = begun(world, "IMMEDIATE")
-    for _ in range(transaction_client.MAX_RESUMPTIONS + 1):
+    for _ in range(transaction_client.MAX_REPLAYS + 1):
         world.crash()
         other(world).execute(READ)
         world.wait(200)
         connection.execute(INCREMENT)
     connection.commit()
-    assert counter(world) == transaction_client.MAX_RESUMPTIONS + 1
+    assert counter(world) == transaction_client.MAX_REPLAYS + 1
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_nothing_that_was_seen_changes_silently(world: World, sql: str) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_resumes_after_large_result_only_if_it_was_fetched(world: World, mode: str) -> None:
+def test_replays_after_large_result_only_if_it_was_fetched(world: World, mode: str) -> None:
     connection = begun(world, mode, MANY_ROWS, INCREMENT, MANY_ROWS)
     world.crash()
     connection.execute(MANY_ROWS).fetchone()
@@ -259,7 +259,7 @@ def test_large_transaction_keeps_no_transcript(world: World) -> None:
         connection.commit()
 
 
-def test_long_transaction_is_not_resumed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_transaction_is_not_replayed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transcript, "MAX_STATEMENTS", 2)
     connection = begun(world, "DEFERRED", READ, READ, INCREMENT)
     world.crash()
@@ -292,7 +292,7 @@ def test_giving_up_commits_nothing_and_frees_lock(world: World, action: str, num
 
 
 @pytest.mark.parametrize(
-    ("mode", "last", "is_resumed"),
+    ("mode", "last", "is_replayed"),
     [
         ("DEFERRED", INCREMENT, False),
         ("CONCURRENT", f"{READ} FOR UPDATE", False),
@@ -302,7 +302,7 @@ def test_giving_up_commits_nothing_and_frees_lock(world: World, action: str, num
     ],
 )
 def test_slow_reads_are_not_moved_under_the_lock(
-    world: World, monkeypatch: pytest.MonkeyPatch, mode: str, last: str, is_resumed: bool
+    world: World, monkeypatch: pytest.MonkeyPatch, mode: str, last: str, is_replayed: bool
 ) -> None:
     slow = f"{READ} AS slow"
 
@@ -317,7 +317,7 @@ def test_slow_reads_are_not_moved_under_the_lock(
     connection = begun(world, mode, slow, slow, slow, last)
     world.crash()
     monkeypatch.setattr(world, "next_fault", next_fault)
-    if is_resumed:
+    if is_replayed:
         connection.execute(READ)
     else:
         with pytest.raises(TransactionLost, match="over 1 s"):
@@ -428,7 +428,7 @@ def test_request_crashes_at_most_two_leaders(
         return Moment.RECEIVED, world.crash
 
     def work(connection: Any) -> None:
-        # The helper's second attempt could be resumed, but not its first.
+        # The helper's second attempt could be replayed, but not its first.
         connection.execute("SELECT random()" if uses_helper and not crashes else READ)
         connection.execute(INCREMENT)
 

@@ -52,7 +52,7 @@ def take_over(leader: ReplicaHarness, *, drained: bool = False) -> Claim:
     return claim
 
 
-def resume(leader: ReplicaHarness, claim: Claim) -> tuple[Client, RecordingReply]:
+def replay(leader: ReplicaHarness, claim: Claim) -> tuple[Client, RecordingReply]:
     scheduler = leader.replica.scheduler
     client = Client(
         leader,
@@ -121,8 +121,8 @@ def test_claims_go_first_in_their_original_order(leader: ReplicaHarness) -> None
     ordinary = leader.begin(immediate=True)
     ordinary.execute()
     leader.write("INSERT INTO t (y) VALUES ('batch')")
-    second, _ = resume(leader, Claim(claim.term, claim.index + 1))
-    first, _ = resume(leader, claim)
+    second, _ = replay(leader, Claim(claim.term, claim.index + 1))
+    first, _ = replay(leader, claim)
     leader.advance(RESERVATION_MS)
     for name, client in (("first", first), ("second", second), ("ordinary", ordinary)):
         assert client.state == "idle"
@@ -134,8 +134,8 @@ def test_claims_go_first_in_their_original_order(leader: ReplicaHarness) -> None
 
 def test_honors_only_one_of_two_equal_claims(leader: ReplicaHarness) -> None:
     claim = take_over(leader)
-    first, _ = resume(leader, claim)
-    _, reply = resume(leader, claim)
+    first, _ = replay(leader, claim)
+    _, reply = replay(leader, claim)
     leader.advance(RESERVATION_MS)
     first.rollback()
     assert reply.error_code is ErrorCode.TRANSACTION_ABORTED
@@ -145,7 +145,7 @@ def test_late_claim_is_honored_after_commands_that_write_nothing(leader: Replica
     claim = take_over(leader)
     leader.advance(RESERVATION_MS)
     leader.session()
-    assert resume(leader, claim)[1].done
+    assert replay(leader, claim)[1].done
 
 
 def test_compacted_entries_may_have_been_writes(leader: ReplicaHarness) -> None:
@@ -163,9 +163,9 @@ def time_seen(client: Client, named_ms: int) -> object:
     return client.transaction.clock_ms
 
 
-def resume_now(leader: ReplicaHarness, now_ms: int = NOW_MS) -> Client:
+def replay_now(leader: ReplicaHarness, now_ms: int = NOW_MS) -> Client:
     leader.io.wall_ms = now_ms
-    client, _ = resume(leader, take_over(leader))
+    client, _ = replay(leader, take_over(leader))
     leader.advance(RESERVATION_MS)
     return client
 
@@ -181,10 +181,10 @@ class TestEarlierTime:
         self, leader: ReplicaHarness, age_ms: int, is_used: bool
     ) -> None:
         named_ms = NOW_MS - age_ms
-        assert time_seen(resume_now(leader), named_ms) == (named_ms if is_used else NOW_MS)
+        assert time_seen(replay_now(leader), named_ms) == (named_ms if is_used else NOW_MS)
 
     def test_needs_a_claim(self, leader: ReplicaHarness) -> None:
-        resume_now(leader).rollback()
+        replay_now(leader).rollback()
         assert time_seen(leader.begin(immediate=True), NOW_MS - 1) == NOW_MS
 
     @pytest.mark.parametrize("writer", ["autocommit", "transaction", "another leader"])
@@ -200,7 +200,7 @@ class TestEarlierTime:
             leader.lose_leadership()
             leader.replicate(command(leader.node.log.last.index + 1, leader.node.term, STAMP))
         ((written_ms,),) = leader.rows("SELECT CAST(y AS INTEGER) FROM t")
-        client = resume_now(leader, written_ms + 9)
+        client = replay_now(leader, written_ms + 9)
         assert time_seen(client, written_ms - 1) == written_ms
         assert time_seen(client, written_ms + 2) == written_ms + 2
         assert time_seen(client, written_ms + 1) == written_ms + 2
@@ -210,7 +210,7 @@ class TestEarlierTime:
         leader.wrote(STAMP)
         leader.replica.write(Write(CommandKind.SET_CLOCK, encode(NOW_MS - 9), RecordingReply()))
         leader.settle()
-        assert time_seen(resume_now(leader), NOW_MS - 1) == NOW_MS - 1
+        assert time_seen(replay_now(leader), NOW_MS - 1) == NOW_MS - 1
 
     def test_survives_other_commands_and_earlier_claims(self, leader: ReplicaHarness) -> None:
         claim = take_over(leader)
@@ -219,14 +219,14 @@ class TestEarlierTime:
         leader.advance(RESERVATION_MS)
         leader.session()
         for number in range(2):
-            client, _ = resume(leader, Claim(claim.term, claim.index + number))
+            client, _ = replay(leader, Claim(claim.term, claim.index + number))
             assert time_seen(client, NOW_MS - 9 + number) == NOW_MS - 9 + number
             client.commit()
             leader.settle()
 
     def test_is_not_the_time_of_the_commit(self, leader: ReplicaHarness) -> None:
         """A restore to a point in time selects entries by the time in their headers."""
-        client = resume_now(leader)
+        client = replay_now(leader)
         time_seen(client, NOW_MS - 9)
         client.commit()
         last = leader.node.log.last.index
