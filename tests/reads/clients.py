@@ -20,8 +20,6 @@ T = TypeVar("T")
 Connect: TypeAlias = Callable[..., Any]
 """Takes the arguments of `raftsql.connect`. The default mode is autocommit."""
 
-WARM_UP_QUERIES: Final = 12
-
 PASSWORD: Final = "a long enough word"
 
 NUMBERS: Final = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) "

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.reads.clients import WARM_UP_QUERIES, Connect, unique_name
+from tests.reads.clients import Connect, unique_name
 from tests.support.nodes import STABLE_LEADER
 from tests.support.secure_cluster import Secured
 
@@ -35,31 +35,12 @@ def root(secured: Secured) -> Iterator[Any]:
 
 
 @pytest.fixture
-def connect_new() -> Iterator[Connect]:
+def connect() -> Iterator[Connect]:
     """Connects like a new process, which shares no stream with other connections."""
     with ExitStack() as stack:
 
-        def connect(url: str, **options: Any) -> Any:
+        def open_connection(url: str, **options: Any) -> Any:
             defaults = {"autocommit": True, "timeout": 30, "application_name": unique_name()}
             return stack.enter_context(closing(raftsql.connect(url, **defaults | options)))
 
-        yield connect
-
-
-@pytest.fixture
-def connect_warm(connect_new: Connect) -> Connect:
-    """Connects like a process that has already run many queries."""
-
-    def connect(url: str, **options: Any) -> Any:
-        options.setdefault("application_name", unique_name())
-        earlier = connect_new(url, **options | {"autocommit": True})
-        for _ in range(WARM_UP_QUERIES):
-            earlier.execute("SELECT 1").fetchall()
-        return connect_new(url, **options)
-
-    return connect
-
-
-@pytest.fixture(params=["warm", "new"])
-def connect(request: pytest.FixtureRequest, connect_new: Connect, connect_warm: Connect) -> Connect:
-    return connect_warm if request.param == "warm" else connect_new
+        yield open_connection

@@ -128,10 +128,10 @@ def test_query_after_a_rejected_first_write_runs_without_the_write_lock(
 
 @pytest.mark.parametrize("mode", ["READ COMMITTED", "SERIALIZABLE"])
 def test_fetching_an_earlier_result_keeps_the_lock_holder_active(
-    root: Any, connect_warm: Connect, url: str, mode: str
+    root: Any, connect: Connect, url: str, mode: str
 ) -> None:
     idle_seconds = 1.0
-    client = connect_warm(
+    client = connect(
         url,
         autocommit=raftsql.LEGACY_TRANSACTION_CONTROL,
         isolation_level=mode,

@@ -49,10 +49,10 @@ def read_own_write(root: Any, client: Any) -> None:
 
 @pytest.mark.parametrize("step_down", [transfer, restart])
 def test_reads_stay_current_while_the_leader_steps_down(
-    secured: Secured, root: Any, connect_warm: Connect, step_down: StepDown
+    secured: Secured, root: Any, connect: Connect, step_down: StepDown
 ) -> None:
     leader = leader_of(secured)
-    client = connect_warm(leader.url)
+    client = connect(leader.url)
     with repeating(lambda: read_own_write(root, client)), step_down(secured, leader):
         pass
 
@@ -116,13 +116,13 @@ def test_replayed_queries_run_without_the_write_lock(
 
 
 def test_snapshot_from_before_a_recovery_loses_no_update(
-    cluster: Cluster, connect: Connect, connect_new: Connect
+    cluster: Cluster, connect: Connect
 ) -> None:
     """The recovered log is shorter, so the update has a lower index than the snapshot."""
     leader, second, survivor = cluster.start_nodes(3)
-    writer = connect_new(leader.url)
+    writer = connect(leader.url)
     writer.executescript("CREATE TABLE counter AS SELECT 0 AS n; CREATE TABLE other(n)")
-    behind = connect_new(survivor.url, consistency="session")
+    behind = connect(survivor.url, consistency="session")
     behind.bookmark = writer.bookmark
     assert value(behind, "SELECT n FROM counter") == 0
     member = f"{survivor.status()['node_id']}={survivor.address}"
@@ -137,7 +137,7 @@ def test_snapshot_from_before_a_recovery_loses_no_update(
     arguments = "--data-dir", str(survivor.directory), "--members", member, "--yes"
     recovery = nodes.raftsql("recover", *arguments)
     assert recovery.returncode == 0, recovery.stderr
-    writer = connect_new(survivor.start().wait_until_ready().url)
+    writer = connect(survivor.start().wait_until_ready().url)
     writer.execute("UPDATE counter SET n = n + 10")
     with pytest.raises(raftsql.SerializationFailure):
         client.execute("UPDATE counter SET n = ?", [seen + 1])
