@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftsql_common.frames import UNSET_TIMEOUTS, Column, Parameters, Statement, Work, encode
+from raftsql_common.frames import encode
+from raftsql_common.request_options import UNSET_TIMEOUTS
+from raftsql_common.stored_types import Column, Parameters, Statement, Work
 from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
 from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.errors import Error

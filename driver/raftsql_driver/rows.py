@@ -14,7 +14,7 @@ from contextlib import closing
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
-from raftsql_common.frames import Column
+from raftsql_common.stored_types import Column
 from raftsql_common.tokens import quoted
 from raftsql_driver.errors import InvalidType, describe_type
 from raftsql_driver.sql import conversion

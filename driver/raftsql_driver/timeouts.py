@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
-from raftsql_common.frames import TIMEOUT_PRAGMAS, UNSET_TIMEOUTS, Timeouts
+from raftsql_common.request_options import TIMEOUT_PRAGMAS, UNSET_TIMEOUTS, Timeouts
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import ProgrammingError
 

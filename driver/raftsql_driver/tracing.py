@@ -17,15 +17,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from raftsql_common.frames import (
-    Commit,
-    ErrorCode,
-    ErrorResponse,
-    OpenWriteSession,
-    Rollback,
-    Run,
-    Work,
-)
+from raftsql_common.frames import Commit, ErrorResponse, OpenWriteSession, Rollback, Run
+from raftsql_common.stored_types import ErrorCode, Work
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.sql.statements import statement_traits

@@ -38,10 +38,11 @@ from raftsql.replica.database import (
     free,
 )
 from raftsql.sql.classify import DeterminismMode
-from raftsql.sql.commands import CommandKind, ErrorCode, Restore, encode
+from raftsql.sql.commands import CommandKind, Restore, encode
 from raftsql.util.jobs import spawn
 from raftsql.util.progress import Stalled, reports
 from raftsql.util.threads import JobThread
+from raftsql_common.stored_types import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 

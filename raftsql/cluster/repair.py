@@ -18,7 +18,7 @@ from raftsql.replica.database import (
     RepairStatus,
     RequestError,
 )
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 
 
 async def member_statuses(

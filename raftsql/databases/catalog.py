@@ -22,8 +22,9 @@ from msgspec.structs import replace
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.replica.database import Database
-from raftsql.sql.commands import CommandKind, Failed, Metadata, decode_result, encode
+from raftsql.sql.commands import CommandKind, Metadata, encode
 from raftsql_common import routing
+from raftsql_common.stored_types import Failed, decode_result
 
 MAX_DATABASES: Final = 64
 """Maximum number of databases, including `main`. Each one takes a process on every node."""

@@ -24,7 +24,8 @@ from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.statements.changed_rows import new_values
 from raftsql.engine.statements.runner import Statements
 from raftsql.sql.access import READS, Access, Permissions, fold_name
-from raftsql.sql.commands import ErrorCode, Failed, encode
+from raftsql.sql.commands import encode
+from raftsql_common.stored_types import ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
 RETENTION_MS: Final = 3_600_000

@@ -20,8 +20,8 @@ from typing import Final
 import apsw
 
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import ErrorCode, Failed
 from raftsql.sql.cost import AnySlowPathReason
+from raftsql_common.stored_types import ErrorCode, Failed
 
 
 def code_of(error: BaseException) -> int:

@@ -28,7 +28,7 @@ from raftsql.replica.handover import LONG_WRITE_MS
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import RequestError, not_leader
 from raftsql.replica.vacuum import MAX_WAIT_MS, RUNNING, VacuumState, VacuumStatus, skipped
-from raftsql.sql.commands import Column, Done, ErrorCode, Failed
+from raftsql_common.stored_types import Column, Done, ErrorCode, Failed
 
 log = logging.getLogger("raftsql.replica")
 

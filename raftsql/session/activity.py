@@ -25,7 +25,7 @@ from raftsql.replica.database import (
 )
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.metrics import BEGIN, MAX_SQL_CHARACTERS, RequestMetrics, shortened, sql_of
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 
 log = logging.getLogger("raftsql.slow")
 

@@ -15,17 +15,7 @@ from msgspec import Struct
 
 from raftsql.sql import classify, tree
 from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, StatementKind
-from raftsql.sql.commands import (
-    MAX_STATEMENTS,
-    SETTINGS_MASK,
-    ErrorCode,
-    ExecuteMany,
-    Failed,
-    Many,
-    Settings,
-    Statement,
-    encode,
-)
+from raftsql.sql.commands import SETTINGS_MASK, ExecuteMany, encode
 from raftsql.sql.request_checks import (
     RejectedValue,
     StatementCache,
@@ -37,7 +27,16 @@ from raftsql.sql.request_checks import (
 )
 from raftsql.util.shortages import with_descriptor
 from raftsql.util.threads import start_daemon
-from raftsql_common.frames import Run, ValidationResult, Work
+from raftsql_common.frames import Run, ValidationResult
+from raftsql_common.stored_types import (
+    MAX_STATEMENTS,
+    ErrorCode,
+    Failed,
+    Many,
+    Settings,
+    Statement,
+    Work,
+)
 from raftsql_common.tokens import Control, split
 
 

@@ -29,21 +29,10 @@ from raftsql.session.metrics import READ, WRITE, RequestKind
 from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.session.vacuum import VacuumResponder
 from raftsql.sql.classify import FixedSetting, StatementKind
-from raftsql.sql.commands import (
-    Column,
-    CommandKind,
-    Counters,
-    Done,
-    ErrorCode,
-    ExecuteMany,
-    Failed,
-    OpenSessionBody,
-    Settings,
-    Statement,
-    Work,
-    encode,
-)
+from raftsql.sql.commands import CommandKind, Counters, ExecuteMany, OpenSessionBody, encode
 from raftsql_common import frames
+from raftsql_common.request_options import DEFAULT_OPTIONS, TIMEOUT_PRAGMAS, StatementOptions
+from raftsql_common.stored_types import Column, Done, ErrorCode, Failed, Settings, Statement, Work
 from raftsql_common.tokens import Control
 
 NOTHING = Done(0, 0)
@@ -60,7 +49,7 @@ class _WriteContext(Struct, frozen=True, kw_only=True):
     """Whether the client only wants the outcome of an attempt that an earlier leader received."""
     disk_full: Failed | None = None
     settings: Settings = Settings.FOREIGN_KEYS
-    options: frames.StatementOptions = frames.DEFAULT_OPTIONS
+    options: StatementOptions = DEFAULT_OPTIONS
 
 
 class Autocommit:
@@ -246,7 +235,7 @@ def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamI
     row: dict[str, str | int] = {}
     if isinstance(change, FixedSetting):
         row.update(change.row)
-        if (timeout := frames.TIMEOUT_PRAGMAS.get(change.name)) is not None:
+        if (timeout := TIMEOUT_PRAGMAS.get(change.name)) is not None:
             row[change.name] = getattr(identity.options(run).timeouts, timeout)
     elif change.value is None:
         row[(change.setting.name or "").lower()] = int(bool(settings_of(run) & change.setting))

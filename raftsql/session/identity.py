@@ -13,9 +13,11 @@ from raftsql.auth.authenticator import Authenticator, AuthError, Caller
 from raftsql.replica.database import Database, RequestError
 from raftsql.session.forwarding import Forwardable
 from raftsql.sql.access import Access, Role
-from raftsql.sql.commands import ErrorCode, Settings, of_user
+from raftsql.sql.commands import of_user
 from raftsql.sql.request_checks import RejectedValue
 from raftsql_common import frames
+from raftsql_common.request_options import UNSET_TIMEOUTS, StatementOptions
+from raftsql_common.stored_types import ErrorCode, Settings
 
 _UserFrame = frames.Run | frames.Commit | frames.OpenWriteSession | frames.Watch
 """The request types that carry a user number when a node forwards them."""
@@ -81,11 +83,11 @@ class StreamIdentity:
             )
         return f"permission denied: user {permissions.name} cannot write to any table"
 
-    def options(self, run: frames.Run) -> frames.StatementOptions:
+    def options(self, run: frames.Run) -> StatementOptions:
         """Return a statement's options, with the timeouts that its user's permissions allow."""
         policy = self._database.timeouts
         timeouts = policy.defaults
-        if run.options.timeouts is not frames.UNSET_TIMEOUTS:
+        if run.options.timeouts is not UNSET_TIMEOUTS:
             may_change_schema = self._authenticator.access().permissions(self.user(run)) is None
             timeouts = policy.resolve(run.options.timeouts, may_raise=may_change_schema)
         return msgspec.structs.replace(run.options, timeouts=timeouts)

@@ -36,10 +36,11 @@ from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import STEP, RequestKind
 from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, Done, ErrorCode, Settings
+from raftsql.sql.commands import CommandKind
 from raftsql.sql.request_checks import RejectedValue
 from raftsql_common import frames
 from raftsql_common.frames import Begin
+from raftsql_common.stored_types import STATEMENT_SETTINGS, Done, ErrorCode, Settings
 from raftsql_common.tokens import Control
 
 _MODES: dict[int, LockMode] = {

@@ -7,9 +7,10 @@ from typing import Final
 from raftsql.engine.files.vacuum import index_in
 from raftsql.replica.database import Database, RequestError
 from raftsql.session.open_requests import Responder
-from raftsql.sql.commands import ErrorCode, encode
+from raftsql.sql.commands import encode
 from raftsql.util.jobs import spawn
 from raftsql_common import frames
+from raftsql_common.stored_types import ErrorCode
 
 POLL_SECONDS: Final = 0.5
 """Time after which the client is told how far its VACUUM is."""

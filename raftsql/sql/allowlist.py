@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftsql.sql.commands import PRAGMA_SETTINGS
+from raftsql_common.stored_types import PRAGMA_SETTINGS
 from raftsql_common.tokens import words
 
 ADDED_FUNCTIONS: Final = {

@@ -20,7 +20,7 @@ from enum import Enum, auto
 from itertools import dropwhile, pairwise, repeat
 from typing import Final
 
-from raftsql.sql.commands import Parameters, Value
+from raftsql_common.stored_types import Parameters, Value
 from raftsql_common.tokens import (
     OPERATOR,
     Token,

@@ -25,17 +25,10 @@ from raftsql.sql.classify import (
     leading_word,
     rejection_message,
 )
-from raftsql.sql.commands import (
-    MAX_STATEMENTS,
-    Many,
-    Parameters,
-    Statement,
-    decode_many,
-    decode_script,
-    decode_statement,
-)
+from raftsql.sql.commands import decode_many, decode_script, decode_statement
 from raftsql.sql.repeats import Shortened
 from raftsql.sql.validator import validate
+from raftsql_common.stored_types import MAX_STATEMENTS, Many, Parameters, Statement
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS, SEMICOLON, Control, tokenize
 
 

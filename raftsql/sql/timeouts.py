@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftsql.sql.commands import Timeouts
+from raftsql_common.request_options import Timeouts
 
 DEFAULT_TIMEOUTS: Final = Timeouts(statement_ms=45_000, transaction_ms=45_000, idle_ms=5_000)
 """The default timeouts.

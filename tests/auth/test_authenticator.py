@@ -40,9 +40,9 @@ from raftsql.sql.access import (
     User,
     apply_change,
 )
-from raftsql.sql.commands import Settings
 from raftsql.sql.request_checks import RejectedValue
 from raftsql_common import frames, scram
+from raftsql_common.stored_types import Settings, Work
 
 LOCAL_PEER = "ipv4:127.0.0.1:5000"
 PASSWORD = "a word of some length"
@@ -337,7 +337,7 @@ class FakeDatabase:
 
 
 def run(**fields: Any) -> frames.Run:
-    return frames.Run(1, frames.Work.EXECUTE, b"", **fields)
+    return frames.Run(1, Work.EXECUTE, b"", **fields)
 
 
 async def test_session_is_private_to_its_user(env: AuthEnv) -> None:

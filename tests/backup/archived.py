@@ -21,11 +21,8 @@ from raftsql.cli.main import main
 from raftsql.engine.files import checksum
 from raftsql.engine.files.checksum import Checksum
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.sql.commands import (
-    CommandKind,
-    Statement,
-    encode,
-)
+from raftsql.sql.commands import CommandKind, encode
+from raftsql_common.stored_types import Statement
 from tests.support.archive import KEY
 from tests.support.running_replica import RunningReplica
 

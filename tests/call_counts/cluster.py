@@ -39,6 +39,7 @@ from raftsql.session.client_service import ClientService
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
+from raftsql_common.stored_types import Failed, Statement, Work, decode_result
 from raftsql_proto.peers_pb2 import RaftBatch
 from tests.call_counts.clock import Clock
 from tests.call_counts.counter import CallCounter
@@ -312,9 +313,7 @@ class Client(asyncio.Transport):
     def statement_frame(
         self, transaction: int, begin: frames.Begin, sql: str, *values: Any
     ) -> frames.Run:
-        run = frames.Run(
-            self.next_id(), frames.Work.EXECUTE, frames.encode(frames.Statement(sql, list(values)))
-        )
+        run = frames.Run(self.next_id(), Work.EXECUTE, frames.encode(Statement(sql, list(values))))
         run.timeout_ms, run.transaction, run.begin = TIMEOUT_MS, transaction, begin
         return run
 
@@ -330,12 +329,12 @@ class Client(asyncio.Transport):
         """Return the responses that have arrived since the last call. None may be an error."""
         received, self.received = self.received, []
         responses = [
-            frames.decode_result(frame.payload) if isinstance(frame, frames.Result) else frame
+            decode_result(frame.payload) if isinstance(frame, frames.Result) else frame
             for data in received
             for frame in frames.decode_server_frames(data[4:])
         ]
         for response in responses:
-            assert not isinstance(response, frames.Failed | frames.ErrorResponse | frames.Fatal), (
+            assert not isinstance(response, Failed | frames.ErrorResponse | frames.Fatal), (
                 f"a request failed: {response}"
             )
             self._acknowledged = self._sequence

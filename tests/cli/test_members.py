@@ -13,7 +13,8 @@ import raftsql as client
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
-from raftsql_common.frames import StatementOptions
+from raftsql_common.request_options import Consistency, StatementOptions
+from raftsql_common.stored_types import Statement
 from tests.cli import patient_node
 from tests.support.nodes import Cluster, Node, raftsql, send_request
 from tests.support.ports import free_port
@@ -108,8 +109,8 @@ def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
     third.wait_for(lambda s: s["role"] == "removed", "the removal")
     wait_until(lambda: "was removed from the cluster" in third.output(), "the log message")
     write(first.url, "CREATE TABLE t (x)")
-    body = frames.encode(frames.Statement("SELECT 1"))
-    run = frames.Run(1, 1, body, options=StatementOptions(consistency=frames.Consistency.STALE))
+    body = frames.encode(Statement("SELECT 1"))
+    run = frames.Run(1, 1, body, options=StatementOptions(consistency=Consistency.STALE))
     assert "removed" in send_request(third.address, run).message
     third.kill()
     third.start()

@@ -26,7 +26,7 @@ from raftsql.cluster.leader_proxy import (
 from raftsql.net.calls import CALL
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import RequestError
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from tests.support.fake_nodes import DIALER, serving_nodes
 from tests.support.ports import free_port
 from tests.support.virtual_time import on_virtual_clock

@@ -16,7 +16,7 @@ import raftsql_driver
 from raftsql.cli import main as cli_main
 from raftsql.server import metrics, web
 from raftsql.server.settings import OTHER_VARIABLES, SETTINGS
-from raftsql_common import frames
+from raftsql_common.request_options import Consistency
 from raftsql_driver import conninfo
 from raftsql_shell import commands
 from raftsql_shell import program as shell_command
@@ -122,7 +122,7 @@ def categories() -> list[Category]:
         Category("URL options", named([*conninfo._OPTIONS, "host"]), ("reference/connection.md",)),
         Category(
             "Consistency levels",
-            named(item.name.lower() for item in frames.Consistency),
+            named(item.name.lower() for item in Consistency),
             ("concepts/consistency.md",),
         ),
         Category("Errors", named(errors()), ("reference/errors.md",)),

@@ -51,12 +51,12 @@ CONSTANTS = {
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
     "Estimated depth of a statement": "raftsql.sql.nesting.MAX_DEPTH",
     "Length of a script": (
-        "raftsql.sql.commands.MAX_STATEMENTS raftsql.session.admission.MAX_SCRIPT_CHARACTERS"
+        "raftsql_common.stored_types.MAX_STATEMENTS raftsql.session.admission.MAX_SCRIPT_CHARACTERS"
     ),
     "Size of a statement or script": "raftsql_driver.state.MAX_BODY_BYTES",
     "Parameters per statement": "raftsql.sql.request_checks.MAX_PARAMETERS",
     "Values per request": "raftsql.sql.request_checks.MAX_VALUES",
-    "Size of a transaction": "raftsql_common.frames.MAX_TRANSACTION_BYTES",
+    "Size of a transaction": "raftsql_common.request_options.MAX_TRANSACTION_BYTES",
     "Results compared for": (
         "raftsql.engine.transactions.read_set.MAX_RECORDED_READS "
         "raftsql.engine.transactions.read_set.MAX_COMPARED_ROWS "

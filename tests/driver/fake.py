@@ -21,12 +21,24 @@ import msgspec
 from raftsql.engine.errors import position_of
 from raftsql_common import frames as f
 from raftsql_common import scram
+from raftsql_common.request_options import Consistency
+from raftsql_common.stored_types import (
+    SEQUENCE_MASK,
+    Column,
+    Done,
+    ErrorCode,
+    Failed,
+    Many,
+    Statement,
+    Work,
+    WriteSessionOpened,
+)
 from tests.support.ports import free_port, stop_listening
 
 PAGE_ROWS = 1000
-decode_statement = msgspec.msgpack.Decoder(f.Statement).decode
-decode_many = msgspec.msgpack.Decoder(f.Many).decode
-decode_script = msgspec.msgpack.Decoder(list[f.Statement]).decode
+decode_statement = msgspec.msgpack.Decoder(Statement).decode
+decode_many = msgspec.msgpack.Decoder(Many).decode
+decode_script = msgspec.msgpack.Decoder(list[Statement]).decode
 
 
 class Faults:
@@ -92,16 +104,14 @@ class Database:
         """
         if session:
             if session not in self.sessions:
-                return f.encode(f.Failed(f.ErrorCode.SESSION_UNKNOWN, 0, "no such session"))
+                return f.encode(Failed(ErrorCode.SESSION_UNKNOWN, 0, "no such session"))
             results = self.sessions[session]
             self.floors[session] = max(acknowledged, self.floors.get(session, 0))
             if sequence in results:
                 return results[sequence]
-            if sequence & f.SEQUENCE_MASK <= self.floors[session]:
-                return f.encode(
-                    f.Failed(f.ErrorCode.SEQUENCE_ACKNOWLEDGED, 0, "already acknowledged")
-                )
-            for old in [item for item in results if item & f.SEQUENCE_MASK <= acknowledged]:
+            if sequence & SEQUENCE_MASK <= self.floors[session]:
+                return f.encode(Failed(ErrorCode.SEQUENCE_ACKNOWLEDGED, 0, "already acknowledged"))
+            for old in [item for item in results if item & SEQUENCE_MASK <= acknowledged]:
                 del results[old]
         response = f.encode(work())
         self.index += 1
@@ -110,7 +120,7 @@ class Database:
         return response
 
 
-def columns_of(cursor: sqlite3.Cursor, sql: str, connection: sqlite3.Connection) -> list[f.Column]:
+def columns_of(cursor: sqlite3.Cursor, sql: str, connection: sqlite3.Connection) -> list[Column]:
     declared: dict[str, str] = {}
     words = sql.replace(",", " ").split()
     for before, word in itertools.pairwise(words):
@@ -118,14 +128,14 @@ def columns_of(cursor: sqlite3.Cursor, sql: str, connection: sqlite3.Connection)
             name = word.strip('";()').partition("(")[0]
             for row in connection.execute(f'PRAGMA table_info("{name}")'):
                 declared[row[1]] = row[2]
-    return [f.Column(item[0], declared.get(item[0])) for item in cursor.description]
+    return [Column(item[0], declared.get(item[0])) for item in cursor.description]
 
 
-def failed(error: Exception) -> f.Failed:
+def failed(error: Exception) -> Failed:
     code = getattr(error, "sqlite_errorcode", 1)
     if isinstance(error, sqlite3.ProgrammingError):
         code = 25
-    return f.Failed(f.ErrorCode.SQL, code, str(error))
+    return Failed(ErrorCode.SQL, code, str(error))
 
 
 def error_offset(sql: str, database: sqlite3.Connection) -> int:
@@ -166,25 +176,25 @@ class Connection:
     def parameters(self, values: Any) -> Any:
         return values if values is not None else ()
 
-    def run_sql(self, statement: f.Statement, run: f.Run) -> Any:
+    def run_sql(self, statement: Statement, run: f.Run) -> Any:
         """Execute a statement.
 
         Return `Page` for a query, `Done` for a write, or `Failed` for an SQL error.
         """
         db = self.db.connection
         if statement.sql == "BEGIN IMMEDIATE":
-            return f.Done(0, 0)  # The transaction already holds the write lock.
+            return Done(0, 0)  # The transaction already holds the write lock.
         try:
             cursor = db.execute(statement.sql, self.parameters(statement.parameters))
         except (sqlite3.Error, sqlite3.Warning) as error:
             return msgspec.structs.replace(failed(error), position=error_offset(statement.sql, db))
         if cursor.description is None:
-            return f.Done(max(0, cursor.rowcount), cursor.lastrowid or 0)
+            return Done(max(0, cursor.rowcount), cursor.lastrowid or 0)
         columns = columns_of(cursor, statement.sql, db)
         if statement.sql.lstrip().upper().startswith(("INSERT", "UPDATE", "DELETE", "REPLACE")):
             rows = [list(row) for row in cursor.fetchall()]
             changes = db.execute("SELECT changes()").fetchone()[0]
-            return f.Done(changes, cursor.lastrowid or 0, columns, rows)
+            return Done(changes, cursor.lastrowid or 0, columns, rows)
         return self.page(run.id, columns, cursor, run.page_rows)
 
     def page(self, number: int, columns: Any, cursor: Any, page_rows: int) -> f.Page:
@@ -196,17 +206,17 @@ class Connection:
         return f.Page(number, columns, msgspec.Raw(f.encode(rows)), name, self.db.index)
 
     def work(self, run: f.Run) -> Any:
-        if run.work == f.Work.EXECUTE:
+        if run.work == Work.EXECUTE:
             return self.run_sql(decode_statement(run.body), run)
         db = self.db.connection
-        if run.transaction and run.work == f.Work.MANY:
+        if run.transaction and run.work == Work.MANY:
             return self.rows_inside(decode_many(run.body))
         db.execute("SAVEPOINT whole")
         done = None
         changes = 0
         last = 0
         try:
-            if run.work == f.Work.MANY:
+            if run.work == Work.MANY:
                 many = decode_many(run.body)
                 for row in many.rows:
                     cursor = db.execute(many.sql, self.parameters(row))
@@ -217,7 +227,7 @@ class Connection:
                     cursor = db.execute(statement.sql, self.parameters(statement.parameters))
                     changes += max(0, cursor.rowcount)
                     last = cursor.lastrowid or last
-            done = f.Done(changes, last)
+            done = Done(changes, last)
             return done
         except (sqlite3.Error, sqlite3.Warning) as error:
             return failed(error)
@@ -226,7 +236,7 @@ class Connection:
                 db.execute("ROLLBACK TO whole")
             db.execute("RELEASE whole")
 
-    def rows_inside(self, many: f.Many) -> Any:
+    def rows_inside(self, many: Many) -> Any:
         """Execute a batch in a transaction. If a row fails, keep the earlier rows."""
         changes = last = 0
         for number, row in enumerate(many.rows):
@@ -236,7 +246,7 @@ class Connection:
                 return msgspec.structs.replace(failed(error), row=number)
             changes += max(0, cursor.rowcount)
             last = cursor.lastrowid or last
-        return f.Done(changes, last)
+        return Done(changes, last)
 
     async def run(self, run: f.Run) -> Any:
         db = self.db
@@ -250,7 +260,7 @@ class Connection:
                 response = self.work(run)
                 if isinstance(response, f.Page):
                     page.append(response)
-                    return f.Done(0, 0)
+                    return Done(0, 0)
                 return response
 
             response = db.once(run.session, run.sequence, run.acknowledged, work)
@@ -274,18 +284,16 @@ class Connection:
         owner = (self.number, run.transaction)
         if db.writer != owner:
             if not run.begin:
-                return f.ErrorResponse(
-                    run.id, f.ErrorCode.TRANSACTION_ABORTED, "no such transaction"
-                )
+                return f.ErrorResponse(run.id, ErrorCode.TRANSACTION_ABORTED, "no such transaction")
             await self.free(run.timeout_ms)
             if run.transaction in self.ended:
                 return f.ErrorResponse(
-                    run.id, f.ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back"
+                    run.id, ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back"
                 )
             db.writer = owner
             db.connection.execute("BEGIN")
         response = self.work(run)
-        self.successes[run.transaction] += not isinstance(response, f.Failed)
+        self.successes[run.transaction] += not isinstance(response, Failed)
         if isinstance(response, f.Page):
             return response
         return f.Result(run.id, msgspec.Raw(f.encode(response)), 0)
@@ -296,9 +304,7 @@ class Connection:
         if self.successes[commit.transaction] < commit.statements:
             self.rollback(commit.transaction)
         if db.writer != (self.number, commit.transaction) and not known:
-            return f.ErrorResponse(
-                commit.id, f.ErrorCode.TRANSACTION_ABORTED, "no such transaction"
-            )
+            return f.ErrorResponse(commit.id, ErrorCode.TRANSACTION_ABORTED, "no such transaction")
 
         def work() -> Any:
             try:
@@ -307,7 +313,7 @@ class Connection:
                 return failed(error)
             db.writer = None
             db.freed.set()
-            return f.Done(0, 0)
+            return Done(0, 0)
 
         response = db.once(commit.session, commit.sequence, commit.acknowledged, work)
         return f.Result(commit.id, msgspec.Raw(response), db.index)
@@ -328,10 +334,10 @@ class Connection:
                 return self.out.put_nowait(None)
             if faults.reject:
                 return self.out.put_nowait(error_response(frame, faults.reject.pop(0)))
-            is_stale = isinstance(frame, f.Run) and frame.options.consistency == f.Consistency.STALE
+            is_stale = isinstance(frame, f.Run) and frame.options.consistency == Consistency.STALE
             is_cut_off = node.number in faults.cut_off and not is_stale
             if is_cut_off or (not node.leads and not faults.follow):
-                error_code = f.ErrorCode.NOT_LEADER
+                error_code = ErrorCode.NOT_LEADER
                 return self.out.put_nowait(
                     f.ErrorResponse(frame.id, error_code, "not the leader", node.known_leader)
                 )
@@ -341,7 +347,7 @@ class Connection:
             response = await self.dispatch(frame)
         except TimeoutError:
             response = f.ErrorResponse(
-                frame.id, f.ErrorCode.TIMEOUT, "timed out waiting for the write lock"
+                frame.id, ErrorCode.TIMEOUT, "timed out waiting for the write lock"
             )
         if response is None:
             return None
@@ -366,13 +372,13 @@ class Connection:
         if isinstance(frame, f.Commit):
             return self.commit(frame)
         if isinstance(frame, f.OpenWriteSession):
-            opened = f.WriteSessionOpened(self.db.open_session(frame.nonce))
+            opened = WriteSessionOpened(self.db.open_session(frame.nonce))
             return f.Result(frame.id, msgspec.Raw(f.encode(opened)), self.db.index)
         if isinstance(frame, f.Fetch):
             open_cursor = self.cursors.pop(frame.cursor, None)
             if open_cursor is None:
                 return f.ErrorResponse(
-                    frame.id, f.ErrorCode.CURSOR_CLOSED, "the result is no longer open"
+                    frame.id, ErrorCode.CURSOR_CLOSED, "the result is no longer open"
                 )
             cursor, first = open_cursor
             page = self.page(frame.id, None, cursor, frame.page_rows)
@@ -386,7 +392,7 @@ class Connection:
             self.cursors.pop(frame.cursor, None)
         if isinstance(frame, f.Rollback):
             self.rollback(frame.transaction)
-            return f.Result(frame.id, msgspec.Raw(f.encode(f.Done(0, 0))))
+            return f.Result(frame.id, msgspec.Raw(f.encode(Done(0, 0))))
         return None
 
     def end(self) -> None:

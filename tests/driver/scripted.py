@@ -8,7 +8,16 @@ from typing import Any
 import msgspec
 
 from raftsql_common import frames as f
-from raftsql_common.frames import StatementOptions
+from raftsql_common.request_options import StatementOptions
+from raftsql_common.stored_types import (
+    Column,
+    Done,
+    ErrorCode,
+    Failed,
+    Statement,
+    Work,
+    WriteSessionOpened,
+)
 from raftsql_driver.failover.retries import ClusterView
 from raftsql_driver.failover.session import Routes
 from raftsql_driver.network.transport import ThreadTicket
@@ -102,7 +111,7 @@ class Script:
 
 def run(sql: str = "INSERT INTO t VALUES(1)", level: int = 0) -> f.Run:
     return f.Run(
-        0, f.Work.EXECUTE, f.encode(f.Statement(sql)), options=StatementOptions(consistency=level)
+        0, Work.EXECUTE, f.encode(Statement(sql)), options=StatementOptions(consistency=level)
     )
 
 
@@ -111,23 +120,23 @@ def result(response: Any, index: int = 9) -> f.Result:
 
 
 def done(changes: int = 1) -> f.Result:
-    return result(f.Done(changes, 3))
+    return result(Done(changes, 3))
 
 
-def rejection(rejection: f.ErrorCode, code: int = 0, message: str = "no") -> f.Result:
-    return result(f.Failed(rejection, code, message))
+def rejection(rejection: ErrorCode, code: int = 0, message: str = "no") -> f.Result:
+    return result(Failed(rejection, code, message))
 
 
 def opened(number: int = 7) -> f.Result:
-    return result(f.WriteSessionOpened(number))
+    return result(WriteSessionOpened(number))
 
 
 def page(*rows: list[Any], cursor: int = 0) -> f.Page:
-    columns = [f.Column("x", "INTEGER")]
+    columns = [Column("x", "INTEGER")]
     return f.Page(0, columns, msgspec.Raw(f.encode(list(rows))), cursor, 12)
 
 
-def error_response(error_code: f.ErrorCode, leader: str = "") -> f.ErrorResponse:
+def error_response(error_code: ErrorCode, leader: str = "") -> f.ErrorResponse:
     return f.ErrorResponse(0, error_code, f"because {error_code.name}", leader)
 
 

@@ -8,7 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from raftsql_common.frames import ErrorCode, ErrorResponse, Failed
+from raftsql_common.frames import ErrorResponse
+from raftsql_common.stored_types import ErrorCode, Failed
 from raftsql_driver import errors
 from raftsql_driver.errors import (
     CLASS_BY_ERROR_CODE,

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftsql_common.frames import Column
+from raftsql_common.stored_types import Column
 from raftsql_driver import rows
 from raftsql_driver.sql import conversion
 

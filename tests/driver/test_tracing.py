@@ -12,6 +12,7 @@ from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from raftsql_common import frames as f
+from raftsql_common.stored_types import ErrorCode
 from raftsql_driver.connection.blocking import Connection, connect
 from raftsql_driver.errors import OperationalError, OutcomeUnknown
 from raftsql_driver.tracing import MAX_TEXT_LENGTH, summarize
@@ -45,7 +46,7 @@ def attributes(span: ReadableSpan) -> dict[str, Any]:
 def test_retried_write_is_one_span(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
-    server.faults.reject.append(f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later"))
+    server.faults.reject.append(f.ErrorResponse(0, ErrorCode.OVERLOADED, "later"))
     traced.execute("INSERT INTO t VALUES (1, 'x')")
     span = only(spans)
     (event,) = span.events

@@ -22,7 +22,7 @@ from raftsql.sql.allowlist import (
     PINNED_FUNCTIONS,
     SCHEMA_PRAGMAS,
 )
-from raftsql.sql.commands import Done
+from raftsql_common.stored_types import Done
 from tests.support.engine import Harness
 
 VALUES = ("NULL", "2", "'x'", "2.5", "x'00ff'", "'[1,2]'", "'$'", "'now'")

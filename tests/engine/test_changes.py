@@ -15,7 +15,8 @@ from raftsql.engine import changes
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.raft.messages import EntryKind
-from raftsql.sql.commands import ZERO_COUNTERS, CommandKind, Done, Failed, Settings, Statement
+from raftsql.sql.commands import ZERO_COUNTERS, CommandKind
+from raftsql_common.stored_types import Done, Failed, Settings, Statement
 from tests.engine.transactions.test_transaction import Pair
 from tests.support.engine import Harness, execute, request, rows
 

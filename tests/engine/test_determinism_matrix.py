@@ -15,10 +15,9 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.sqlite.clock_vfs import UNIX_EPOCH_JULIAN_MS
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry
-from raftsql.sql import commands
 from raftsql.sql.classify import Deterministic, Pinned, Rejected
-from raftsql.sql.commands import Done, Failed
 from raftsql.sql.request_checks import statement_info
+from raftsql_common.stored_types import Done, Failed, decode_result
 from tests.engine.matrix import CASES, Case
 from tests.support.engine import CLOCK_MS, Harness, Log, dump
 
@@ -87,7 +86,7 @@ def check_replicas_agree(directory: Path, log: Log) -> list[Any]:
         assert contents.keys() == dumps[0].keys()
         for name, rows in contents.items():
             assert rows == dumps[0][name], f"table {name} differs"
-    return [commands.decode_result(result) for result in all_results[0] if result is not None]
+    return [decode_result(result) for result in all_results[0] if result is not None]
 
 
 ERRORS = {

@@ -10,7 +10,8 @@ from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.errors import MALFORMED
 from raftsql.engine.transactions.ordinary import DONE
 from raftsql.engine.writes.writer import Writer
-from raftsql.sql.commands import CommandKind, decode_result
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import decode_result
 from tests.support.engine import Harness
 
 

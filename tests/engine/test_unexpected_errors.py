@@ -11,8 +11,7 @@ import pytest
 
 from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.queries.reader import RowPage
-from raftsql.sql.commands import Done, Failed, Statement
-from raftsql_common.frames import MAX_ERROR_CHARACTERS
+from raftsql_common.stored_types import MAX_ERROR_CHARACTERS, Done, Failed, Statement
 from tests.engine.transactions.test_transaction import ON, Pair, pair
 from tests.support.engine import (
     CLOCK_MS,

@@ -8,9 +8,10 @@ from enum import EnumType
 import msgspec
 from msgspec import inspect
 
-from raftsql_common import frames
+from raftsql_common import frames, request_options, stored_types
+from raftsql_common.stored_types import CommandResult, Many, Statement
 
-ROOTS = frames.ClientFrame, frames.ServerFrame, frames.CommandResult, frames.Statement, frames.Many
+ROOTS = frames.ClientFrame, frames.ServerFrame, CommandResult, Statement, Many
 """The last three are named here because the frames contain them as encoded bytes."""
 
 BOUNDS = "ge", "le", "min_length", "max_length"
@@ -25,8 +26,8 @@ def describe_frames() -> list[str]:
 
 
 def _enum_members() -> Iterator[str]:
-    """Describe every enum of the module, because some are sent in plain integer fields."""
-    for kind in vars(frames).values():
+    """Describe every enum of the modules, because some are sent in plain integer fields."""
+    for kind in (vars(frames) | vars(request_options) | vars(stored_types)).values():
         if isinstance(kind, EnumType):
             yield from (f"{kind.__name__}.{n} = {m.value}" for n, m in kind.__members__.items())
 

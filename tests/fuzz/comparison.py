@@ -21,20 +21,20 @@ from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import Admission, AdmittedRequest
 from raftsql.sql.classify import StatementKind, leading_word
-from raftsql.sql.commands import (
+from raftsql.sql.commands import CommandKind, encode
+from raftsql.sql.request_checks import StatementCache
+from raftsql_common.frames import Run
+from raftsql_common.sqlite_config import DB_CONFIG, READER_CONFIG
+from raftsql_common.stored_types import (
     STATEMENT_SETTINGS,
-    CommandKind,
     Done,
     ErrorCode,
     Failed,
     Many,
     Settings,
     Statement,
-    encode,
+    Work,
 )
-from raftsql.sql.request_checks import StatementCache
-from raftsql_common.frames import Run, Work
-from raftsql_common.sqlite_config import DB_CONFIG, READER_CONFIG
 from raftsql_common.tokens import Control, quoted, tokenize
 from tests.fuzz import steps
 from tests.fuzz.reference import Environment, Outcome, Reference, image_of

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.sql.commands import Parameters, Settings
+from raftsql_common.stored_types import Parameters, Settings
 from tests.fuzz.rules import savepoint_statement
 
 SCHEMA: Final = [

@@ -29,8 +29,9 @@ from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import CommandKind, Failed, Settings, Statement, of_user
+from raftsql.sql.commands import CommandKind, of_user
 from raftsql_common.frames import decode_rows
+from raftsql_common.stored_types import Failed, Settings, Statement
 from raftsql_common.tokens import quoted
 from tests.fuzz.comparison import admit
 from tests.fuzz.grammar import Grammar

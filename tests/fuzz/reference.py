@@ -25,9 +25,9 @@ from raftsql.engine.functions.registry import FunctionHost, integer_of
 from raftsql.engine.functions.seeded_random import SeededRandom
 from raftsql.engine.sqlite.connection import ClockVFS, ConnectionKind, open_connection
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import PRAGMA_SETTINGS, Settings
 from raftsql.sql.request_checks import statement_info
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
+from raftsql_common.stored_types import PRAGMA_SETTINGS, Settings
 from raftsql_common.tokens import split
 from tests.fuzz.steps import MAX_CHECKS, Execute, ExecuteMany, Request, Script
 from tests.support.engine import SEGMENT_SUFFIXES

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftsql.sql.commands import Value
+from raftsql_common.stored_types import Value
 
 MAX_CHECKS: Final = 500
 """The number of progress handler calls after which a statement times out by default."""

@@ -10,7 +10,7 @@ from raftsql.engine.errors import Diverged
 from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.statements.runner import Statements
 from raftsql.engine.writes.writer import Writer
-from raftsql.sql.commands import Settings
+from raftsql_common.stored_types import Settings
 from tests.fuzz import replicas
 from tests.fuzz.replicas import Reproduction, run_round, run_steps, shrink
 from tests.fuzz.steps import (

@@ -7,7 +7,7 @@ from collections import deque
 from random import Random
 from typing import Final
 
-from raftsql.sql.commands import Settings, Value
+from raftsql_common.stored_types import Settings, Value
 from tests.fuzz import steps
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.replica_set import NODES

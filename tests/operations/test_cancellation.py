@@ -6,6 +6,7 @@ import pytest
 
 import raftsql
 from raftsql_common import frames
+from raftsql_common.stored_types import ErrorCode, Statement, Work
 from tests.support.admin_cluster import AdminCluster
 from tests.support.raw_client import RawClient
 
@@ -19,8 +20,8 @@ ENDLESS = (
 
 
 def run(number: int, sql: str, begin: int = frames.Begin.NO) -> frames.Run:
-    body = frames.encode(frames.Statement(sql))
-    return frames.Run(number, frames.Work.EXECUTE, body, transaction=1, begin=begin)
+    body = frames.encode(Statement(sql))
+    return frames.Run(number, Work.EXECUTE, body, transaction=1, begin=begin)
 
 
 @pytest.mark.slow
@@ -40,7 +41,7 @@ def test_leader_stops_abandoned_forwarded_statement(nodes: AdminCluster, end: st
         if end == "cancelled":
             follower.send(frames.Cancel(2))
             # On a busy machine, the leader may step down first, which also aborts the statement.
-            expected = (frames.ErrorCode.CANCELLED, frames.ErrorCode.TRANSACTION_ABORTED)
+            expected = (ErrorCode.CANCELLED, ErrorCode.TRANSACTION_ABORTED)
             assert follower.response(2).error_code in expected
         else:
             follower.close()

@@ -69,9 +69,10 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def add_label(release: Path) -> None:
-    frames = release / "driver/raftsql_common/frames.py"
-    for end in ("\n\nDEFAULT_OPTIONS:", "\n\nclass Page("):  # StatementOptions and Result.
-        replace_in_file(frames, end, f'    label: str = ""\n{end}')
+    """Add a field to `StatementOptions`, which the node repeats in a new field of `Result`."""
+    for module, end in ("request_options", "\n\nDEFAULT_OPTIONS:"), ("frames", "\n\nclass Page("):
+        path = release / f"driver/raftsql_common/{module}.py"
+        replace_in_file(path, end, f'    label: str = ""\n{end}')
     state = release / "driver/raftsql_driver/state.py"
     replace_in_file(
         state, "=StatementOptions(", '=StatementOptions(label=getattr(self, "label", ""),'

@@ -14,6 +14,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 import raftsql
 from raftsql_common import frames
+from raftsql_common.stored_types import Statement
 from raftsql_common.traces import join_header
 from raftsql_driver.connection.aio import AsyncConnection
 from tests.support.nodes import send_request
@@ -84,7 +85,7 @@ async def test_write_is_one_trace_from_driver_to_apply(tmp_path: Path) -> None:
 async def test_forwarded_write_has_span_on_follower_and_leader(tmp_path: Path) -> None:
     spans = application_spans()
     trace_id = "4bf92f3577b34da6a3ce929d0e0e4736"
-    body = frames.encode(frames.Statement("CREATE TABLE t (x)"))
+    body = frames.encode(Statement("CREATE TABLE t (x)"))
     run = frames.Run(
         1, 1, body, trace=join_header(f"00-{trace_id}-00f067aa0ba902b7-01", "vendor=1")
     )

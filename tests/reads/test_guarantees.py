@@ -13,6 +13,7 @@ import pytest
 import raftsql
 from raftsql_common import frames
 from raftsql_common.frames import Begin
+from raftsql_common.stored_types import Statement, Work
 from raftsql_proto import users_pb2
 from tests.reads.clients import (
     ENDLESS,
@@ -92,8 +93,8 @@ def test_no_frame_takes_a_read_only_user_to_the_writer(
         client.socket.sendall(greeting(hello))
 
         def run(sql: str, begin: Begin) -> Any:
-            body = frames.encode(frames.Statement(sql))
-            client.send(frames.Run(1, frames.Work.EXECUTE, body, transaction=1, begin=begin))
+            body = frames.encode(Statement(sql))
+            client.send(frames.Run(1, Work.EXECUTE, body, transaction=1, begin=begin))
             return client.response(1)
 
         for step in steps:

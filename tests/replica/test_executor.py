@@ -14,17 +14,8 @@ from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Read
 from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
-from raftsql.sql.commands import (
-    CommandKind,
-    Done,
-    ErrorCode,
-    ExecuteMany,
-    Many,
-    Settings,
-    Statement,
-    decode_result,
-    encode,
-)
+from raftsql.sql.commands import CommandKind, ExecuteMany, encode
+from raftsql_common.stored_types import Done, ErrorCode, Many, Settings, Statement, decode_result
 from tests.support.replica_harness import RecordingReply
 from tests.support.running_replica import running
 

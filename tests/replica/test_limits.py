@@ -20,9 +20,9 @@ from raftsql.replica.checkpoints.rules import Sample
 from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace, wal_file_bytes
 from raftsql.replica.limitations import Limitations
-from raftsql.sql.commands import Done, ErrorCode, Failed
 from raftsql.storage import journal
-from raftsql_common.frames import StatementOptions, Timeouts
+from raftsql_common.request_options import StatementOptions, Timeouts
+from raftsql_common.stored_types import Done, ErrorCode, Failed
 from tests.raft.harness import Cluster
 from tests.support.running_replica import running
 from tests.support.waiting import until

@@ -19,7 +19,8 @@ from raftsql.replica import replica
 from raftsql.replica.repair_status import Health
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, READER_APPLY_MS
 from raftsql.replica.requests import RequestError
-from raftsql.sql.commands import Consistency, Done, ErrorCode
+from raftsql_common.request_options import Consistency
+from raftsql_common.stored_types import Done, ErrorCode
 from tests.replica.conftest import HarnessFactory
 from tests.support.replica_harness import ReplicaHarness, noop
 

@@ -13,6 +13,7 @@ import apsw
 import pytest
 
 from raftsql_common import frames
+from raftsql_common.stored_types import ErrorCode, Statement, Work, decode_result
 from tests.support import usage
 from tests.support.nodes import Cluster, Node
 from tests.support.raw_client import RawClient, greeting, message
@@ -150,8 +151,8 @@ def test_body_with_millions_of_values(target: Target) -> None:
     """The request is a single statement, which the node decodes even if the user can't write."""
     body = b"\x92\xa1x\x91" + array(8_000_000, b"\x90")
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:
-        client.send(frames.Run(1, frames.Work.EXECUTE, body))
-        assert client.response(1).error_code == frames.ErrorCode.BAD_REQUEST
+        client.send(frames.Run(1, Work.EXECUTE, body))
+        assert client.response(1).error_code == ErrorCode.BAD_REQUEST
 
 
 @pytest.mark.parametrize("shape", ["padded frame", "several frames"])
@@ -171,8 +172,8 @@ def test_long_non_ascii_error_logs_no_traceback(target: Target, prefix: str) -> 
 
     SQLite truncates the message for its error log, and may cut a multibyte character in half.
     """
-    body = frames.encode(frames.Statement(f"SELECT {prefix}{'é' * 20_000}"))
+    body = frames.encode(Statement(f"SELECT {prefix}{'é' * 20_000}"))
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:
-        client.send(frames.Run(1, frames.Work.EXECUTE, body))
-        failed = frames.decode_result(client.response(1).payload)
-        assert (failed.error_code, failed.code) == (frames.ErrorCode.SQL, apsw.SQLITE_ERROR)
+        client.send(frames.Run(1, Work.EXECUTE, body))
+        failed = decode_result(client.response(1).payload)
+        assert (failed.error_code, failed.code) == (ErrorCode.SQL, apsw.SQLITE_ERROR)

@@ -18,7 +18,9 @@ import pytest
 
 import raftsql as client
 from raftsql_common import frames
-from raftsql_common.frames import CloseReason, StatementOptions
+from raftsql_common.frames import CloseReason
+from raftsql_common.request_options import StatementOptions
+from raftsql_common.stored_types import ErrorCode, Many, Statement, Work
 from tests.support import usage
 from tests.support.nodes import Cluster, Node
 from tests.support.raw_client import RawClient, greeting, message
@@ -165,16 +167,16 @@ def test_rejects_unknown_protocol_version(node: Node) -> None:
 
 def test_rejects_out_of_range_session_fields(node: Node) -> None:
     with other_clients_work(node):
-        body = frames.encode(frames.Statement("INSERT INTO t (y) VALUES (1)"))
+        body = frames.encode(Statement("INSERT INTO t (y) VALUES (1)"))
         for fields in ([-1, 1, 1], [1, -1, 1], [1, 1, -1], [2**64 - 1, 1, 1]):
             (rejected,) = exchange(node, frames.Run(1, 1, body, *fields))
-            assert rejected.error_code == frames.ErrorCode.UNREADABLE_REQUEST
+            assert rejected.error_code == ErrorCode.UNREADABLE_REQUEST
         (rejected,) = exchange(node, frames.OpenWriteSession(1, b"nonce", 2**63))
-        assert rejected.error_code == frames.ErrorCode.UNREADABLE_REQUEST
+        assert rejected.error_code == ErrorCode.UNREADABLE_REQUEST
 
 
 def test_rejects_unknown_enum_values_per_request(node: Node) -> None:
-    body = frames.encode(frames.Statement("SELECT 1"))
+    body = frames.encode(Statement("SELECT 1"))
     with other_clients_work(node):
         responses = exchange(
             node,
@@ -196,7 +198,7 @@ def test_oversized_message_closes_connection(node: Node) -> None:
 def test_rejects_50_mb_statement(node: Node) -> None:
     sql = "SELECT '" + "x" * (50 << 20) + "'"
     with other_clients_work(node):
-        (rejected,) = exchange(node, frames.Run(1, 1, frames.encode(frames.Statement(sql))))
+        (rejected,) = exchange(node, frames.Run(1, 1, frames.encode(Statement(sql))))
         assert "characters of SQL" in rejected.message
 
 
@@ -221,7 +223,7 @@ def worst_wait(node: Node, batch: list[Any]) -> float:
 
 def test_parsing_long_statement_does_not_block_others(node: Node) -> None:
     long = "SELECT 1" + " + 1" * 400_000
-    run = frames.Run(1, 1, frames.encode(frames.Statement(long)))
+    run = frames.Run(1, 1, frames.encode(Statement(long)))
     assert worst_wait(node, [run]) < 0.5
 
 
@@ -234,7 +236,7 @@ def test_query_with_expensive_steps_does_not_block_others(node: Node) -> None:
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000)"
         " SELECT sum(length(x || i)) FROM n, (SELECT zeroblob(20000000) AS x)"
     )
-    run = frames.Run(1, 1, frames.encode(frames.Statement(long)), timeout_ms=3_000)
+    run = frames.Run(1, 1, frames.encode(Statement(long)), timeout_ms=3_000)
     assert worst_wait(node, [run]) < 1
 
 
@@ -253,10 +255,10 @@ def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
     """
     number = 5_000_000
     head = b"\xdd" + number.to_bytes(4, "big")
-    rows = frames.encode(frames.Many("INSERT INTO t DEFAULT VALUES", []))[:-1] + head
+    rows = frames.encode(Many("INSERT INTO t DEFAULT VALUES", []))[:-1] + head
     runs = [
-        frames.Run(1, frames.Work.MANY, rows + b"\x90" * number),
-        frames.Run(2, frames.Work.SCRIPT, head + b"\x91\xa0" * number),
+        frames.Run(1, Work.MANY, rows + b"\x90" * number),
+        frames.Run(2, Work.SCRIPT, head + b"\x91\xa0" * number),
     ]
     with other_clients_work(node):
         assert node.process is not None
@@ -264,7 +266,7 @@ def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
         before = usage.resident_mb(node.process.pid)
         for run in runs:
             (rejected,) = exchange(node, run)
-            assert rejected.error_code == frames.ErrorCode.BAD_REQUEST
+            assert rejected.error_code == ErrorCode.BAD_REQUEST
             assert "100000" in rejected.message
         many_frames = message(head + b"\x80" * number)
         assert "too many values" in violation(node, many_frames)
@@ -274,7 +276,7 @@ def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
 def test_limits_memory_for_client_that_never_reads(node: Node) -> None:
     """The node's memory stays limited if a client sends queries but never reads the results."""
     sql = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)"
-    body = frames.encode(frames.Statement(f"{sql} SELECT hex(zeroblob(500)) FROM n"))
+    body = frames.encode(Statement(f"{sql} SELECT hex(zeroblob(500)) FROM n"))
     before = memory_bytes(node)
     with other_clients_work(node), RawClient(node.address) as raw:
         raw.handshake().socket.settimeout(1)
@@ -314,7 +316,7 @@ def test_accepts_clients_despite_many_open_streams(node: Node) -> None:
 
 def test_disconnect_during_transaction_releases_write_lock(node: Node) -> None:
     inside = {"transaction": 1, "begin": frames.Begin.IMMEDIATE}
-    body = frames.encode(frames.Statement("INSERT INTO t (y) VALUES ('never')"))
+    body = frames.encode(Statement("INSERT INTO t (y) VALUES ('never')"))
     with other_clients_work(node), RawClient(node.address) as raw:
         raw.handshake().send(frames.Run(1, 1, body, **inside))
         assert isinstance(raw.response(1), frames.Result)

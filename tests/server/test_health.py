@@ -21,7 +21,8 @@ from raftsql.replica.database import LogLimits, RaftGroup
 from raftsql.replica.files.background_jobs import Scan
 from raftsql.server import health
 from raftsql.server.node import NodeServer, Tls
-from raftsql.sql.commands import CommandKind, Statement, encode
+from raftsql.sql.commands import CommandKind, encode
+from raftsql_common.stored_types import Statement
 from tests.support.archive import archive_flags
 from tests.support.certificates import Authority
 from tests.support.server import create_server, loop_of, running, wait_until_leader

@@ -15,7 +15,7 @@ from raftsql.net.dialer import Dialer, SecretRejected
 from raftsql.raft.membership import Member, Membership, RemoveMember
 from raftsql.replica.database import RaftGroup, RequestError
 from raftsql.server.logs import LogContext
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire
 from tests.support.archive import archive_flags, write_key_file

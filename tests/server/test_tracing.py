@@ -23,6 +23,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from raftsql.server.settings import SettingsError
 from raftsql.server.tracing import close, create_provider
 from raftsql_common import frames
+from raftsql_common.stored_types import Statement
 from tests.support.nodes import Cluster, send_request
 from tests.support.waiting import wait_until
 
@@ -112,7 +113,7 @@ def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
 @pytest.mark.e2e
 def test_node_exports_spans_to_collector(cluster: Cluster, collector: Collector) -> None:
     node = cluster.bootstrap("--tracing")
-    body = frames.encode(frames.Statement("CREATE TABLE t (x)"))
+    body = frames.encode(Statement("CREATE TABLE t (x)"))
     send_request(node.address, frames.Run(1, 1, body, trace=f"00-{'ab' * 16}-{'cd' * 8}-01"))
     expected = {"raftsql write", "queue", "replicate", "apply"}
     wait_until(lambda: {span.name for span in collector.spans} >= expected, "the spans")

@@ -18,8 +18,9 @@ from raftsql.replica.files import background_jobs
 from raftsql.replica.interface import repair
 from raftsql.server import verification
 from raftsql.server.node import NodeServer
-from raftsql.sql.commands import CommandKind, ErrorCode
+from raftsql.sql.commands import CommandKind
 from raftsql.util.jobs import Job
+from raftsql_common.stored_types import ErrorCode
 from tests.support.server import running, wait_until_leader
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, until
 

@@ -12,7 +12,8 @@ import pytest
 import raftsql as client
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from raftsql_common import frames
-from raftsql_common.frames import StatementOptions
+from raftsql_common.request_options import StatementOptions, Timeouts
+from raftsql_common.stored_types import Work
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import Cluster, raftsql
@@ -69,12 +70,12 @@ def test_silent_client_is_passed_over_until_it_answers(
         live.execute("CREATE TABLE t(a)")
         holder.execute("INSERT INTO t VALUES('holder')")
         body = frames.encode(("INSERT INTO t VALUES('silent')", None))
-        timeouts = frames.Timeouts(60_000, 60_000, 60_000)
+        timeouts = Timeouts(60_000, 60_000, 60_000)
         begin = frames.Begin.DEFERRED
         silent.send(
             frames.Run(
                 7,
-                frames.Work.EXECUTE,
+                Work.EXECUTE,
                 body,
                 transaction=1,
                 begin=begin,

@@ -16,11 +16,18 @@ from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream, StreamContext
 from raftsql.session.metrics import RequestMetrics
-from raftsql.sql.commands import Done, Failed, WriteSessionOpened, decode_result
 from raftsql.sql.request_checks import StatementCache
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql_common import frames
-from raftsql_common.frames import Run, Statement, Work, encode
+from raftsql_common.frames import Run, encode
+from raftsql_common.stored_types import (
+    Done,
+    Failed,
+    Statement,
+    Work,
+    WriteSessionOpened,
+    decode_result,
+)
 from tests.support.grpc_calls import without_users
 from tests.support.replica_harness import ReplicaHarness
 

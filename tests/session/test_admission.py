@@ -10,9 +10,10 @@ import pytest
 from raftsql.session import admission
 from raftsql.session.admission import Admission, AdmittedRequest
 from raftsql.sql.classify import DeterminismMode, StatementKind
-from raftsql.sql.commands import ErrorCode, Failed, decode_script
+from raftsql.sql.commands import decode_script
 from raftsql.sql.request_checks import RejectedValue, StatementCache
-from raftsql_common.frames import Many, Run, Statement, Work, encode
+from raftsql_common.frames import Run, encode
+from raftsql_common.stored_types import ErrorCode, Failed, Many, Statement, Work
 from raftsql_common.tokens import Control
 
 

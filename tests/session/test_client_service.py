@@ -29,13 +29,9 @@ from raftsql.session.metrics import ClientLabel
 from raftsql.util import time_slices
 from raftsql.util.jobs import Jobs
 from raftsql_common import frames
-from raftsql_common.frames import (
-    PREAMBLE,
-    CloseReason,
-    Statement,
-    StatementOptions,
-    encode,
-)
+from raftsql_common.frames import PREAMBLE, CloseReason, encode
+from raftsql_common.request_options import Consistency, StatementOptions
+from raftsql_common.stored_types import ErrorCode, Statement, Work, decode_result
 from tests.support.grpc_calls import without_users
 from tests.support.raw_client import greeting, message, with_fields
 from tests.support.running_replica import RunningReplica, running
@@ -155,7 +151,7 @@ async def service(node: RunningReplica) -> AsyncIterator[ClientService]:
 
 
 def run(number: int, sql: str, **fields: Any) -> frames.Run:
-    return frames.Run(number, frames.Work.EXECUTE, encode(Statement(sql)), **fields)
+    return frames.Run(number, Work.EXECUTE, encode(Statement(sql)), **fields)
 
 
 async def settle() -> None:
@@ -193,7 +189,7 @@ async def test_second_hello_cannot_turn_client_into_node(service: ClientService)
     """
     wire = await connect(service)
     wire.send(frames.Hello(frames.PROTOCOL, forwarded=True, node=2))
-    assert (await wire.next()).error_code == frames.ErrorCode.BAD_REQUEST
+    assert (await wire.next()).error_code == ErrorCode.BAD_REQUEST
     assert [stream.forwarding_node for stream in service.streams] == [None]
 
 
@@ -376,7 +372,7 @@ async def test_large_message_is_received_over_several_loop_iterations(
     wire = await connect(service)
     size = client_connection.PACED_READ_BYTES
     body = encode(Statement("SELECT length(?)", [bytes(5 * size)]))
-    data = frames.encode_message([frames.Run(1, frames.Work.EXECUTE, body)])
+    data = frames.encode_message([frames.Run(1, Work.EXECUTE, body)])
     for start in range(0, len(data), size):
         wire.send_bytes(data[start : start + size])
     assert len(wire.unread) >= 3
@@ -493,7 +489,7 @@ async def test_stops_reading_from_client_that_never_reads(
             run(
                 number,
                 "SELECT hex(zeroblob(1000))",
-                options=StatementOptions(consistency=frames.Consistency.STALE),
+                options=StatementOptions(consistency=Consistency.STALE),
             )
         )
         await until(lambda: stream.responses.size > 1_000)
@@ -557,7 +553,7 @@ async def test_drain_lets_open_transaction_finish(service: ClientService) -> Non
     await until(lambda: service.is_leaving)
     wire.send(run(2, "SELECT 1"), run(3, "SELECT x FROM t", transaction=7))
     rejected, page = await wire.next(), await wire.next()
-    assert (rejected.id, rejected.error_code) == (2, frames.ErrorCode.SHUTTING_DOWN)
+    assert (rejected.id, rejected.error_code) == (2, ErrorCode.SHUTTING_DOWN)
     assert page.id == 3
     wire.send(frames.Commit(4, 7))
     assert (await wire.next()).id == 4
@@ -593,8 +589,8 @@ async def test_unreadable_request_fails_alone(service: ClientService, sender: in
     while not isinstance(response := await wire.next(), frames.Result):
         if not isinstance(response, frames.Leader):
             errors.append((response.id, response.error_code))
-    assert errors == [(1, frames.ErrorCode.UNREADABLE_REQUEST)] * (1 + len(unreadable))
-    assert frames.decode_result(response.payload).rows == [[1]]
+    assert errors == [(1, ErrorCode.UNREADABLE_REQUEST)] * (1 + len(unreadable))
+    assert decode_result(response.payload).rows == [[1]]
 
 
 async def test_unreadable_cancel_disconnects_only_a_driver(service: ClientService) -> None:

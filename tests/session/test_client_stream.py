@@ -23,7 +23,6 @@ from raftsql.session import client_stream, responses
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import Access, Role, User
-from raftsql.sql.commands import Consistency, Done, ErrorCode, Failed, WriteSessionOpened
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 from raftsql_common import frames
 from raftsql_common.frames import (
@@ -32,17 +31,23 @@ from raftsql_common.frames import (
     Commit,
     ErrorResponse,
     Fetch,
-    Many,
     OpenWriteSession,
     Release,
     Rollback,
     Run,
-    Statement,
-    StatementOptions,
     Validate,
-    Work,
     decode_client_frames,
     encode,
+)
+from raftsql_common.request_options import Consistency, StatementOptions, Timeouts
+from raftsql_common.stored_types import (
+    Done,
+    ErrorCode,
+    Failed,
+    Many,
+    Statement,
+    Work,
+    WriteSessionOpened,
 )
 from tests.replica.reads.test_reads import reply_to_reads
 from tests.session.stream_harness import StreamHarness, decode_response, single_node_stage
@@ -378,7 +383,7 @@ def test_disconnect_cancels_read_waiting_for_bookmark(harness: StreamHarness) ->
     harness.send(
         harness.run(
             "SELECT 1",
-            options=StatementOptions(consistency=frames.Consistency.SESSION),
+            options=StatementOptions(consistency=Consistency.SESSION),
             token=1 << 40,
         )
     )
@@ -390,7 +395,7 @@ def test_disconnect_cancels_read_waiting_for_bookmark(harness: StreamHarness) ->
 
 def test_cancels_waiting_read(harness: StreamHarness) -> None:
     run = harness.run(
-        "SELECT 1", options=StatementOptions(consistency=frames.Consistency.SESSION), token=1 << 40
+        "SELECT 1", options=StatementOptions(consistency=Consistency.SESSION), token=1 << 40
     )
     harness.send(run)
     harness.send(Cancel(run.id))
@@ -816,12 +821,12 @@ def test_raising_a_timeout_requires_schema_permission(
 ) -> None:
     client = logged_in(user, harness.stage)
     result = client.execute(
-        "PRAGMA statement_timeout", options=StatementOptions(timeouts=frames.Timeouts(requested_ms))
+        "PRAGMA statement_timeout", options=StatementOptions(timeouts=Timeouts(requested_ms))
     )
     assert result.rows == [[expected_ms]]
 
 
-PATIENT = frames.Timeouts(uncontended_ms=600_000)
+PATIENT = Timeouts(uncontended_ms=600_000)
 
 
 @pytest.mark.parametrize("is_contended", [False, True])
@@ -843,14 +848,14 @@ def test_extended_idle_timeout_applies_only_while_no_writer_waits(
 @pytest.mark.parametrize(
     ("timeouts", "survives"),
     [
-        (frames.Timeouts(), False),
-        (frames.Timeouts(transaction_ms=600_000), False),
-        (frames.Timeouts(idle_ms=600_000), False),
-        (frames.Timeouts(transaction_ms=600_000, idle_ms=600_000), True),
+        (Timeouts(), False),
+        (Timeouts(transaction_ms=600_000), False),
+        (Timeouts(idle_ms=600_000), False),
+        (Timeouts(transaction_ms=600_000, idle_ms=600_000), True),
     ],
 )
 def test_raised_timeouts_let_a_transaction_block_writers_for_five_minutes(
-    harness: StreamHarness, timeouts: frames.Timeouts, survives: bool
+    harness: StreamHarness, timeouts: Timeouts, survives: bool
 ) -> None:
     insert = "INSERT INTO t (y) VALUES (1)"
     harness.execute(

@@ -16,8 +16,9 @@ from raftsql.raft import leader
 from raftsql.raft.progress import Progress
 from raftsql.session import forwarding
 from raftsql.session.forwarding import Upstream, unresponsive_peers
-from raftsql.sql.commands import Done, ErrorCode, Failed, encode
+from raftsql.sql.commands import encode
 from raftsql_common import frames
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Work
 from tests.support.raw_client import with_fields
 from tests.support.running_replica import running
 from tests.support.waiting import until
@@ -131,7 +132,7 @@ async def start() -> AsyncIterator[Start]:
 
 def run(number: int, transaction: int = 0) -> frames.Run:
     begin = frames.Begin.DEFERRED if transaction else frames.Begin.NO
-    return frames.Run(number, frames.Work.EXECUTE, b"body", transaction=transaction, begin=begin)
+    return frames.Run(number, Work.EXECUTE, b"body", transaction=transaction, begin=begin)
 
 
 def result(number: int) -> frames.Result:
@@ -226,7 +227,7 @@ async def test_transaction_keeps_upstream_number_until_it_ends(start: Start) -> 
 async def test_reports_leader_change_for_transaction_of_earlier_connection(start: Start) -> None:
     _, upstream = await start()
     client = Mock()
-    upstream.forward(frames.Run(1, frames.Work.EXECUTE, b"body", transaction=5), client)
+    upstream.forward(frames.Run(1, Work.EXECUTE, b"body", transaction=5), client)
     client.reject.assert_called_once_with(1, ErrorCode.NOT_LEADER, ANY)
 
 
@@ -372,7 +373,7 @@ async def test_requests_behind_a_full_buffer_count_as_not_sent(start: Start) -> 
     client: Any = FakeClient()
     await leader.wait_for_frames(1)
     leader.transport.pause_reading()
-    upstream.forward(frames.Run(1, frames.Work.EXECUTE, b"x" * (32 << 20)), client)
+    upstream.forward(frames.Run(1, Work.EXECUTE, b"x" * (32 << 20)), client)
     upstream.forward(run(2), client)
     await until(lambda: len(upstream._waiting) < 2)
     upstream.close()
@@ -451,7 +452,7 @@ async def test_splits_queued_requests_at_message_size_limit(
     client = FakeClient()
     body = b"x" * (30 << 20)
     for number in range(1, 5):
-        upstream.forward(frames.Run(number, frames.Work.EXECUTE, body), client)  # type: ignore[arg-type]
+        upstream.forward(frames.Run(number, Work.EXECUTE, body), client)  # type: ignore[arg-type]
     received = await leader.wait_for_frames(5)
     assert [len(frame.body) for frame in received[1:]] == [len(body)] * 4
     assert upstream.is_alive

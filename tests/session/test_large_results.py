@@ -13,9 +13,9 @@ import pytest
 
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.transactions import large_results
-from raftsql.sql.commands import Done, ErrorCode
 from raftsql_common.frames import Begin, Commit, Fetch, Release, decode_rows
 from raftsql_common.spool import Spool
+from raftsql_common.stored_types import Done, ErrorCode
 from tests.session.stream_harness import StreamHarness, decode_response, single_node_stage
 
 ROWS = 12

@@ -19,8 +19,9 @@ from raftsql.session.metrics import (
     named_client,
     sql_of,
 )
-from raftsql.sql.commands import CommandKind, Many, Statement, Work, encode
+from raftsql.sql.commands import CommandKind, encode
 from raftsql_common import frames
+from raftsql_common.stored_types import ErrorCode, Many, Statement, Work
 from tests.session.stream_harness import StreamHarness, single_node_stage
 from tests.support.replica_harness import ReplicaHarness
 
@@ -74,7 +75,7 @@ def test_counts_forwarded_requests(tmp_path: Path) -> None:
     harness.service.leader = "n3:1"
     harness.send(harness.run("DELETE FROM t"))
     (run,) = harness.service.forwarded
-    late = frames.ErrorResponse(run.id, frames.ErrorCode.TIMEOUT, "late", "")
+    late = frames.ErrorResponse(run.id, ErrorCode.TIMEOUT, "late", "")
     harness.stream.relay(run.id, late, None)  # type: ignore[arg-type]
     assert counts(harness.service.request_metrics) == {("FORWARDED", "REJECTED"): 1}
     stage.io.close()

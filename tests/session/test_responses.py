@@ -15,8 +15,9 @@ from raftsql.session import responses
 from raftsql.session.metrics import RequestOutcome
 from raftsql.session.open_requests import Responder
 from raftsql.session.responses import ResponseQueue
-from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result, encode
+from raftsql.sql.commands import encode
 from raftsql_common import frames
+from raftsql_common.stored_types import Done, ErrorCode, Failed, decode_result
 
 
 class FakeTransport:

@@ -17,20 +17,11 @@ from raftsql.limits.quota import CONNECTION_BYTES, REQUEST_BYTES
 from raftsql.session import responses
 from raftsql.session.admission import LONG_BYTES
 from raftsql.session.forwarding import ForwardingNode
-from raftsql.sql.commands import Consistency, Done, ErrorCode
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from raftsql_common import frames
-from raftsql_common.frames import (
-    Begin,
-    Commit,
-    Fetch,
-    Rollback,
-    Run,
-    Statement,
-    StatementOptions,
-    Work,
-    encode,
-)
+from raftsql_common.frames import Begin, Commit, Fetch, Rollback, Run, encode
+from raftsql_common.request_options import Consistency, StatementOptions
+from raftsql_common.stored_types import MAX_ERROR_CHARACTERS, Done, ErrorCode, Statement, Work
 from tests.session.stream_harness import StreamHarness, decode_response, single_node_stage
 from tests.session.test_client_stream import ANN, EVE, NUMBERS, REA, logged_in
 from tests.support.replica_harness import ReplicaHarness
@@ -158,7 +149,7 @@ def test_error_of_a_read_is_small(client: StreamHarness) -> None:
     """A huge error would use up the memory of the connection that a follower's clients share."""
     response = client.request(client.run("SELECT json_extract('{}', printf('%.100000c', 'x'))"))
     assert "JSON path" in decode_response(response).message  # type: ignore[union-attr]
-    assert responses.size_of(response) < 4 * frames.MAX_ERROR_CHARACTERS
+    assert responses.size_of(response) < 4 * MAX_ERROR_CHARACTERS
 
 
 @pytest.mark.parametrize("is_own_cursor", [True, False])

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 import raftsql
-from raftsql_common.frames import MAX_TRANSACTION_BYTES
+from raftsql_common.request_options import MAX_TRANSACTION_BYTES
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_driver.dumps.export import INSERT_CHARACTERS
 from raftsql_shell import restore

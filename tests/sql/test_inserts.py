@@ -9,8 +9,8 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.sql.commands import Parameters
 from raftsql.sql.inserts import MAX_PARAMETERS, RowidSource, RowidTable, insert_template
+from raftsql_common.stored_types import Parameters
 
 SCHEMA = """
     CREATE TABLE t (id INTEGER PRIMARY KEY, a DEFAULT 'default', b UNIQUE);

@@ -18,7 +18,7 @@ from alembic.operations import Operations
 from sqlalchemy import Column, Connection, Engine, Integer, MetaData, String, Table, inspect, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from raftsql_common.frames import TIMEOUT_PRAGMAS
+from raftsql_common.request_options import TIMEOUT_PRAGMAS
 from raftsql_driver.timeouts import MIGRATION_MS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]

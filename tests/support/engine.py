@@ -30,9 +30,20 @@ from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import CommandKind, ErrorCode, ExecuteMany, Failed, Many, Statement, Work
+from raftsql.sql.commands import CommandKind, ExecuteMany
 from raftsql.sql.cost import SlowPathReason
 from raftsql_common.exact_rows import exact_rows
+from raftsql_common.stored_types import (
+    Done,
+    ErrorCode,
+    Failed,
+    Many,
+    Parameters,
+    Settings,
+    Statement,
+    Work,
+    decode_result,
+)
 from raftsql_common.tokens import quoted
 
 CLOCK_MS = 1_700_000_000_000
@@ -61,9 +72,7 @@ def request(body: object = None, **fields: Any) -> Write:
     return Write(CommandKind.WRITE, commands.encode(body), CommandReply(), **fields)
 
 
-def inline_path(
-    machine: StateMachine, settings: int = commands.Settings.FOREIGN_KEYS
-) -> InlinePath:
+def inline_path(machine: StateMachine, settings: int = Settings.FOREIGN_KEYS) -> InlinePath:
     """Start an inline job with unlimited time and disk space. Raises NeedsWriterThread."""
     return InlinePath(machine.uncommitted, settings, lambda: 0, lambda _: None)
 
@@ -172,7 +181,7 @@ class Log:
 
     def begin(self) -> OrdinaryTransaction:
         """Begin a transaction on the log's private database."""
-        return self._updated_leader().begin_transaction(commands.Settings.FOREIGN_KEYS)
+        return self._updated_leader().begin_transaction(Settings.FOREIGN_KEYS)
 
     def commit(self, transaction: OrdinaryTransaction, **header: Any) -> Entry:
         """Append the command of a transaction."""
@@ -182,7 +191,7 @@ class Log:
         assert isinstance(command, Executed), command
         return self.entry(EntryKind.COMMAND, command.payload)
 
-    def sql(self, sql: str, parameters: commands.Parameters = None, **header: Any) -> Entry:
+    def sql(self, sql: str, parameters: Parameters = None, **header: Any) -> Entry:
         return self.write(Statement(sql, parameters), **header)
 
     def script(self, *texts: str, **header: Any) -> Entry:
@@ -218,13 +227,13 @@ class Harness:
         """Apply an entry. After a VACUUM's entry, this node takes its turn at once."""
         (packed,) = self.machine.apply([entry])
         if packed and entry.payload[1] == CommandKind.VACUUM and index_in(packed):
-            return vacuum(self.machine) or commands.Done(-1, 0)
-        return None if packed is None else commands.decode_result(packed)
+            return vacuum(self.machine) or Done(-1, 0)
+        return None if packed is None else decode_result(packed)
 
     def write(self, body: object, **header: Any) -> Any:
         return self.apply(self.log.write(body, on=self.machine, **header))
 
-    def sql(self, sql: str, parameters: commands.Parameters = None, **header: Any) -> Any:
+    def sql(self, sql: str, parameters: Parameters = None, **header: Any) -> Any:
         return self.write(Statement(sql, parameters), **header)
 
     def script(self, *texts: str, **header: Any) -> Any:
@@ -239,7 +248,7 @@ class Harness:
     def batch(self, *entries: Entry) -> list[Any]:
         """Apply entries that are already in the log, as one batch."""
         return [
-            None if packed is None else commands.decode_result(packed)
+            None if packed is None else decode_result(packed)
             for packed in self.machine.apply(entries)
         ]
 

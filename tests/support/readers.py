@@ -26,7 +26,7 @@ from raftsql.replica.reads import readers
 from raftsql.replica.reads.worker_pool import ReadView, WorkerPool
 from raftsql.replica.requests import Read
 from raftsql.sql.access import Access
-from raftsql.sql.commands import ErrorCode, Failed, Parameters
+from raftsql_common.stored_types import ErrorCode, Failed, Parameters
 
 T = TypeVar("T")
 

@@ -19,20 +19,12 @@ from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.transport import SoftwareRelease
-from raftsql.sql.commands import (
-    CommandKind,
-    Consistency,
-    Done,
-    ErrorCode,
-    Failed,
-    Restore,
-    Statement,
-    decode_result,
-    encode,
-)
+from raftsql.sql.commands import CommandKind, Restore, encode
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
-from raftsql_common.frames import StatementOptions, decode_rows
+from raftsql_common.frames import decode_rows
+from raftsql_common.request_options import Consistency, StatementOptions
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Statement, decode_result
 from tests.support.waiting import until
 
 CLUSTER_ID = 7

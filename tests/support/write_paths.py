@@ -22,7 +22,7 @@ from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.writes.inline import InlinePath, savepoint_plan, slow_path_reason
 from raftsql.engine.writes.uncommitted import UncommittedWork
 from raftsql.replica.write_queue import batches
-from raftsql.sql.commands import Statement
+from raftsql_common.stored_types import Statement
 from tests.support.engine import Log, make_plan
 
 BOTH_PATHS: Final = pytest.mark.usefixtures("write_path")

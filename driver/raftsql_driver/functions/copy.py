@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from raftsql_common.frames import Column
+from raftsql_common.stored_types import Column
 from raftsql_common.tokens import ascii_upper, literal, quoted, tokenize, words
 from raftsql_driver import errors
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final
 
-from raftsql_common.frames import Column, ErrorCode, Page, Settings, Statement
+from raftsql_common.frames import Page
+from raftsql_common.stored_types import Column, ErrorCode, Settings, Statement
 from raftsql_driver import errors
 from raftsql_driver.execution.cursor_base import AnyCursor, RemainingRows, decode_rows
 from raftsql_driver.execution.executor import Executor, Rows

@@ -9,7 +9,8 @@ from typing import Any, Final
 import apsw
 
 from raftsql_common import sqlite_config
-from raftsql_common.frames import Column, encode
+from raftsql_common.frames import encode
+from raftsql_common.stored_types import Column
 from raftsql_common.tokens import words
 
 ROW_OVERHEAD_BYTES: Final = 64

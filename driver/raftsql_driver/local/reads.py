@@ -16,7 +16,8 @@ from contextlib import suppress
 from typing import Final
 
 from raftsql_common import routing
-from raftsql_common.frames import Page, Settings
+from raftsql_common.frames import Page
+from raftsql_common.stored_types import Settings
 from raftsql_driver.errors import Error, QueryCancelled
 from raftsql_driver.execution.cursor_base import AnyCursor
 from raftsql_driver.failover import retries

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from raftsql_common.frames import MAX_TRANSACTION_BYTES, Begin, Done, Run
+from raftsql_common.frames import Begin, Run
+from raftsql_common.request_options import MAX_TRANSACTION_BYTES
 from raftsql_common.spool import Spool
+from raftsql_common.stored_types import Done
 from raftsql_driver.errors import (
     DataError,
     Error,

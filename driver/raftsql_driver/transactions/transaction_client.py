@@ -28,21 +28,9 @@ from typing import Any, Final, TypeGuard
 
 from msgspec import structs
 
-from raftsql_common.frames import (
-    Begin,
-    Commit,
-    Consistency,
-    Done,
-    ErrorCode,
-    ErrorResponse,
-    Failed,
-    Fetch,
-    Page,
-    Result,
-    Rollback,
-    Run,
-    Work,
-)
+from raftsql_common.frames import Begin, Commit, ErrorResponse, Fetch, Page, Result, Rollback, Run
+from raftsql_common.request_options import Consistency
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Work
 from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.errors import (
     TRANSIENT,

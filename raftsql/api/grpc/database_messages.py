@@ -13,7 +13,7 @@ from raftsql.session.sql.errors import Category, category_of
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES, check_statement_count
 from raftsql.session.sql.results import Rows, Summary
 from raftsql.sql.request_checks import MAX_PARAMETERS
-from raftsql_common.frames import Parameters, Statement
+from raftsql_common.stored_types import Parameters, Statement
 from raftsql_driver import errors
 from raftsql_driver.embedded import Prepared
 from raftsql_proto import database_pb2 as wire

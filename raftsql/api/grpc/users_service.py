@@ -40,9 +40,10 @@ from raftsql.sql.access import (
     fold_name,
 )
 from raftsql.sql.access import Change as AnyChange
-from raftsql.sql.commands import CommandKind, Failed, Settings, decode_result, encode, of_user
+from raftsql.sql.commands import CommandKind, encode, of_user
 from raftsql_common.frames import decode_rows
 from raftsql_common.routing import MAIN
+from raftsql_common.stored_types import Failed, Settings, decode_result
 from raftsql_proto import users_pb2
 from raftsql_proto.users_pb2_grpc import UsersStub
 

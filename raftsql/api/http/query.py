@@ -25,7 +25,7 @@ from raftsql.session.sql import statements
 from raftsql.session.sql.limits import check_statement_count
 from raftsql.session.sql.results import SqlResult
 from raftsql.session.sql.session import SqlSession
-from raftsql_common.frames import Statement
+from raftsql_common.stored_types import Statement
 from raftsql_driver.connection.aio import AsyncWatch
 from raftsql_driver.connection.watch import Changes
 from raftsql_driver.embedded import Prepared

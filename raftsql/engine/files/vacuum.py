@@ -27,7 +27,7 @@ from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.access import CHANGES_SCHEMA
-from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
+from raftsql_common.stored_types import Done, ErrorCode, Failed, decode_result
 from raftsql_common.tokens import quoted
 
 SPARE_BYTES: Final = 16 << 20

@@ -37,8 +37,8 @@ from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements import like
 from raftsql.raft.messages import Position
 from raftsql.sql.access import READS, Permissions, fold_name
-from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql.sql.references import joined_tables
+from raftsql_common.stored_types import Column, ErrorCode, Failed, Parameters
 from raftsql_common.tokens import quoted
 
 T = TypeVar("T")

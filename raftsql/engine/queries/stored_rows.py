@@ -20,8 +20,8 @@ from raftsql.engine.queries.reader import (
     ServerCursor,
     cursor_of,
 )
-from raftsql.sql.commands import Column, Failed
 from raftsql_common.spool import Spool
+from raftsql_common.stored_types import Column, Failed
 
 
 class _StoredPage(msgspec.Struct, array_like=True, tag=20):

@@ -31,7 +31,8 @@ from raftsql.engine import heap_limit
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.schema import GENERATED_STORED, PLAIN, Schema, rowid_name, stored_columns
-from raftsql.sql.commands import ErrorCode, Failed, LoggedRequest, encode
+from raftsql.sql.commands import LoggedRequest, encode
+from raftsql_common.stored_types import ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
 MAX_ROWID: Final = (1 << 63) - 2

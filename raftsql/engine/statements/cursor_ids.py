@@ -22,7 +22,7 @@ import apsw
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.sqlite.bytecode import inspect_bytecode
 from raftsql.sql.classify import leading_word, without_leading_blank
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql_common.stored_types import ErrorCode, Failed
 from raftsql_common.tokens import quoted, words
 
 _AUXILIARY_FUNCTIONS: Final = words("bm25 fts5_get_locale highlight snippet")

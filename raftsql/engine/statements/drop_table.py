@@ -16,7 +16,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.sql.access import fold_name
-from raftsql.sql.commands import KEEP_CHILD_ROWS, ErrorCode, Failed
+from raftsql_common.stored_types import KEEP_CHILD_ROWS, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
 Query = Callable[[str], list[Any]]

@@ -15,7 +15,7 @@ from raftsql.engine.errors import FOREIGN_KEY_FAILED, StatementFailure
 from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.statements.drop_table import cascade_error, drop_settings, enforces_foreign_keys
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import Failed
+from raftsql_common.stored_types import Failed
 
 
 class ForeignKeys:

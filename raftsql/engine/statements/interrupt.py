@@ -18,7 +18,7 @@ import apsw
 from raftsql.engine import heap_limit
 from raftsql.engine.errors import Interrupted
 from raftsql.engine.statements.kept_memory import KeptMemory
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql_common.stored_types import ErrorCode, Failed
 
 Check = Callable[[], Failed | None]
 """A callback that enforces the limits of a running statement. The callback returns the error with

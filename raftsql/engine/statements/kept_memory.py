@@ -18,7 +18,7 @@ from typing import Final
 
 import apsw
 
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql_common.stored_types import ErrorCode, Failed
 
 BLOATED_BYTES: Final = 128 << 20
 """The growth above which a node reopens its writer connection."""

@@ -25,7 +25,7 @@ import apsw
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.sqlite.schema import Schema
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql_common.stored_types import ErrorCode, Failed
 
 ENABLE_SQL: Final = "PRAGMA case_sensitive_like = ON"
 

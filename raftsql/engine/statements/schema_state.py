@@ -30,7 +30,8 @@ from raftsql.engine.statements.schema_rules import (
     hidden_functions,
     statistics_size,
 )
-from raftsql.sql.commands import Effects, ErrorCode, Failed
+from raftsql.sql.commands import Effects
+from raftsql_common.stored_types import ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
 MAX_CONTENT_BYTES: Final = 128 << 20

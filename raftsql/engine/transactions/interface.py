@@ -8,7 +8,8 @@ from typing import Final, Protocol
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.writes.inline import InlinePath
 from raftsql.engine.writes.uncommitted import Executed, WriteRequest
-from raftsql.sql.commands import Done, ExecuteMany, Failed, Settings, Statement
+from raftsql.sql.commands import ExecuteMany
+from raftsql_common.stored_types import Done, Failed, Settings, Statement
 
 _SAVEPOINT: Final = Statement("SAVEPOINT raftsql_request")
 

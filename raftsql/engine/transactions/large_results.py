@@ -20,8 +20,8 @@ from raftsql.engine.errors import StatementFailure, disk_full
 from raftsql.engine.queries.reader import LocalCursor, PageLimits, Row
 from raftsql.engine.statements.runner import NO_COUNT
 from raftsql.sql.access import share_left
-from raftsql.sql.commands import Column, Done, ErrorCode, Failed
 from raftsql_common.spool import Spool
+from raftsql_common.stored_types import Column, Done, ErrorCode, Failed
 
 MAX_OPEN_RESULTS: Final = 128
 """Maximum number of spools in the process. Each holds a few megabytes or a file descriptor."""

@@ -33,7 +33,6 @@ from raftsql.sql.commands import (
     SIMPLE_WRITE,
     Effects,
     LoggedRequest,
-    Work,
     WriteBody,
     decode_many,
     decode_script,
@@ -41,6 +40,7 @@ from raftsql.sql.commands import (
     texts_in,
 )
 from raftsql.sql.cost import MAX_INLINE_BYTES
+from raftsql_common.stored_types import Work
 
 log = logging.getLogger("raftsql.engine")
 

@@ -28,17 +28,7 @@ from raftsql.engine.statements.runner import COMMAND_ERRORS, Sender, Statements
 from raftsql.engine.writes.chunks import CHUNK_BYTES, needs_chunks
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import (
-    Done,
-    ExecuteMany,
-    Many,
-    Statement,
-    Work,
-    decode_many,
-    decode_script,
-    decode_statement,
-    encode,
-)
+from raftsql.sql.commands import ExecuteMany, decode_many, decode_script, decode_statement, encode
 from raftsql.sql.inserts import (
     ROWID_NAMES,
     Insert,
@@ -46,6 +36,7 @@ from raftsql.sql.inserts import (
     RowidTable,
     insert_template,
 )
+from raftsql_common.stored_types import Done, Many, Statement, Work
 from raftsql_common.tokens import ascii_upper, quoted
 
 MAX_REWRITTEN_CHARACTERS: Final = 48 << 10

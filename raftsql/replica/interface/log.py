@@ -15,8 +15,8 @@ from raftsql.replica.files.compaction import LogCompaction
 from raftsql.replica.files.startup import Stores
 from raftsql.replica.requests import RequestError
 from raftsql.sql.access import Access
-from raftsql.sql.commands import ErrorCode
 from raftsql.util.clock import until
+from raftsql_common.stored_types import ErrorCode
 
 
 class AppliedEntries(NamedTuple):

@@ -9,7 +9,9 @@ from typing import Final, NamedTuple
 from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
-from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, StatementOptions
+from raftsql.sql.commands import CommandKind
+from raftsql_common.request_options import Consistency, StatementOptions
+from raftsql_common.stored_types import ErrorCode, Settings
 
 RETRY_MS: Final = 20
 

@@ -12,8 +12,8 @@ from raftsql.replica.session_expiry import WriteSessionExpiry
 from raftsql.replica.transport import Transport
 from raftsql.replica.vacuum import VacuumStatus
 from raftsql.replica.vacuum_round import Finish, StartPeer, VacuumRound
-from raftsql.sql.commands import Done, ErrorCode, Failed
 from raftsql.util.jobs import spawn
+from raftsql_common.stored_types import Done, ErrorCode, Failed
 
 
 class Vacuums:

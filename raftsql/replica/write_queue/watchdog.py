@@ -20,7 +20,8 @@ from msgspec.structs import replace
 
 from raftsql.engine.statements.interrupt import ABANDONED, Interrupter
 from raftsql.replica.requests import CommandReply, StatementCheck, out_of_time
-from raftsql.sql.commands import Failed, encode
+from raftsql.sql.commands import encode
+from raftsql_common.stored_types import Failed
 
 NOTICE_MS = 1_000
 """Execution time in milliseconds after which the client is told that its statement is running."""

@@ -10,7 +10,7 @@ from typing import Final
 
 import apsw
 
-from raftsql_common.frames import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from raftsql_driver import embedded, errors
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 from raftsql.limits.quota import Quota
 from raftsql.session.sql.errors import Category, SqlSessionError
 from raftsql.session.sql.limits import CHUNK_CELLS, MAX_RESULT_BYTES, PAGE_BYTES, MemoryCharge
-from raftsql_common.frames import Column
+from raftsql_common.stored_types import Column
 from raftsql_driver import embedded
 from raftsql_driver.connection.aio import AsyncCursor
 from raftsql_driver.errors import Error

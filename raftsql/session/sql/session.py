@@ -14,7 +14,7 @@ from raftsql.session.sql.errors import SqlSessionError
 from raftsql.session.sql.limits import MAX_STORED_STATEMENTS, MemoryCharge
 from raftsql.session.sql.results import Rows, RowStream, SqlResult, Summary
 from raftsql.session.sql.statements import Parser, prepare
-from raftsql_common.frames import Parameters
+from raftsql_common.stored_types import Parameters
 from raftsql_driver import embedded
 from raftsql_driver.connection.aio import AsyncConnection, AsyncWatch
 from raftsql_driver.conninfo import ConsistencyLevel

@@ -14,7 +14,7 @@ from raftsql.limits.quota import Quota
 from raftsql.session.admission import LONG_BYTES
 from raftsql.session.sql.errors import Category, SqlSessionError
 from raftsql.session.sql.limits import check_statement_count
-from raftsql_common.frames import Parameters, Statement
+from raftsql_common.stored_types import Parameters, Statement
 from raftsql_driver import embedded, errors
 from raftsql_driver.embedded import Prepared
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits

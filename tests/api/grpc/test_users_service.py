@@ -21,17 +21,9 @@ from raftsql.net.listener import AcceptedConnection
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
-from raftsql.sql.commands import (
-    CommandKind,
-    Done,
-    ErrorCode,
-    Failed,
-    Settings,
-    Statement,
-    encode,
-    of_user,
-)
+from raftsql.sql.commands import CommandKind, encode, of_user
 from raftsql.util.clock import until
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings, Statement
 from raftsql_proto.users_pb2 import (
     AddUser,
     ChangeRequest,

@@ -11,6 +11,8 @@ import pytest
 
 import raftsql
 from raftsql_common import frames as f
+from raftsql_common.request_options import Consistency
+from raftsql_common.stored_types import Done, ErrorCode, Settings
 from raftsql_driver import errors, rows
 from raftsql_driver import state as connection_module
 from raftsql_driver.connection.aio import AsyncConnection
@@ -187,7 +189,7 @@ def test_savepoint_counts_as_write(server: FakeServer, connection: Connection) -
 
 def test_failed_first_savepoint_does_not_begin_transaction(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
-    server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.PERMISSION_DENIED, "permission denied")]
+    server.faults.reject = [f.ErrorResponse(0, ErrorCode.PERMISSION_DENIED, "permission denied")]
     with pytest.raises(errors.ProgrammingError, match="permission denied"):
         connection.execute("SAVEPOINT a")
     assert not connection.in_transaction
@@ -201,7 +203,7 @@ def test_framework_transaction_survives_failed_first_savepoint(
     transaction. Releasing that savepoint would then commit.
     """
     table._set_managed(True)
-    server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.CANCELLED, "interrupt()")]
+    server.faults.reject = [f.ErrorResponse(0, ErrorCode.CANCELLED, "interrupt()")]
     with pytest.raises(errors.QueryCancelled):
         table.execute("SAVEPOINT a")
     for sql in ("SAVEPOINT b", "INSERT INTO t(b) VALUES('x')", "RELEASE b"):
@@ -283,7 +285,7 @@ def test_script_without_changes_counts_no_rows(table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     table._state.record(
         StatementTraits("", reads=False, counts=True, inserts=True),
-        StatementResult(f.Done(-1, 0), None, 1, "a:1", 5),
+        StatementResult(Done(-1, 0), None, 1, "a:1", 5),
     )
     assert (table.total_changes, table._state.changes) == (1, 1)
 
@@ -294,7 +296,7 @@ def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
     SQLite's change counters differ from `rowcount` after executemany(), or when triggers also
     change rows.
     """
-    done = f.Done(5, 9, counted=(1, 12))
+    done = Done(5, 9, counted=(1, 12))
     table._state.record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
     run = table._state.make_run(b"")
     assert (run.last_insert_rowid, run.changes, run.total_changes) == (9, 1, 12)
@@ -414,7 +416,7 @@ def test_settings_are_sent_with_each_statement(server: FakeServer) -> None:
     connection.execute("PRAGMA foreign_keys = OFF")
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("CREATE TABLE t(a)")
-    assert server.frames[-1].options.settings == f.Settings.RECURSIVE_TRIGGERS
+    assert server.frames[-1].options.settings == Settings.RECURSIVE_TRIGGERS
     connection.execute("BEGIN")
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA defer_foreign_keys = ON")
@@ -459,7 +461,7 @@ def test_pipeline_keeps_quorum_and_upgrades_weak_levels(
             connection.execute("SELECT 1")
             connection.execute("SELECT 2")
         runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    assert {run.options.consistency for run in runs} == {f.Consistency[sent]}
+    assert {run.options.consistency for run in runs} == {Consistency[sent]}
 
 
 def test_isolation_level_decides_whether_stale_read_begins_transaction(table: Connection) -> None:

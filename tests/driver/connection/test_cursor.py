@@ -10,7 +10,7 @@ from weakref import WeakSet
 import pytest
 
 from raftsql_common import frames as f
-from raftsql_common.frames import ErrorCode
+from raftsql_common.stored_types import Done, ErrorCode, decode_result
 from raftsql_driver import errors
 from raftsql_driver.execution.cursor_base import BaseCursor
 from raftsql_driver.failover.retries import StatementResult
@@ -147,7 +147,7 @@ def test_counts_apply_only_to_writes() -> None:
         ("DELETE FROM t", 1),
     ]:
         base._reset_result()
-        response = f.decode_result(done().payload)
-        assert isinstance(response, f.Done)
+        response = decode_result(done().payload)
+        assert isinstance(response, Done)
         base._set_result(statement_traits(sql), StatementResult(response, None, 1, "a:1", 5), 0)
         assert base.rowcount == rowcount

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftsql_common import frames as f
-from raftsql_common.frames import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, connect

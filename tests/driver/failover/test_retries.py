@@ -10,7 +10,9 @@ import pytest
 
 from raftsql.replica.write_queue.claims import RESERVATION_MS
 from raftsql_common import frames as f
-from raftsql_common.frames import Begin, ErrorCode
+from raftsql_common.frames import Begin
+from raftsql_common.request_options import Claim
+from raftsql_common.stored_types import Column, Done, ErrorCode, Failed
 from raftsql_driver import errors
 from raftsql_driver.execution.cursor_base import RemainingRows
 from raftsql_driver.failover import retries, session
@@ -47,7 +49,7 @@ def test_first_write_opens_session_and_uses_first_sequence() -> None:
     outcome = write(script, opened(7), done())
     assert [type(frame) for frame in script.frames] == [f.OpenWriteSession, f.Run]
     assert (script.frames[1].session, script.frames[1].sequence) == (7, 1)
-    assert outcome.done == f.Done(1, 3)
+    assert outcome.done == Done(1, 3)
     assert outcome.index == 9
 
 
@@ -100,7 +102,7 @@ def test_write_that_may_crash_leaders_is_fenced(losses: list[retries.Lost]) -> N
 
 @CRASHES
 def test_suspect_write_returns_result_if_committed(losses: list[retries.Lost]) -> None:
-    assert write(Script().with_session(), *losses, done()).done == f.Done(1, 3)
+    assert write(Script().with_session(), *losses, done()).done == Done(1, 3)
 
 
 def transaction_error(lost: retries.Lost) -> errors.TransactionLost:
@@ -244,7 +246,7 @@ def test_unknown_session_after_lost_attempt_leaves_outcome_unknown() -> None:
 def test_error_that_session_does_not_store_leaves_lost_write_unknown(
     reason: ErrorCode, index: int
 ) -> None:
-    response = result(f.Failed(reason, 0, "no"), index)
+    response = result(Failed(reason, 0, "no"), index)
     with pytest.raises(errors.OutcomeUnknown):
         write(Script().with_session(), LOST, response)
     with pytest.raises(errors.CLASS_BY_ERROR_CODE[reason]) as first_attempt:
@@ -433,7 +435,7 @@ def test_validate_works_on_any_node() -> None:
 
 
 def test_read_passes_through_result_without_rows() -> None:
-    outcome = read(Script(), result(f.Done(-1, 0, [f.Column("x", None)], [[1]])))
+    outcome = read(Script(), result(Done(-1, 0, [Column("x", None)], [[1]])))
     assert outcome.done is not None
     assert outcome.done.rows == [[1]]
 
@@ -469,7 +471,7 @@ def commit(
 def test_holder_of_write_lock_does_not_sleep_through_the_reservation() -> None:
     script = Script().with_session()
     current = begin_transaction(script)
-    current.transcript.claim = f.Claim(2, 5)
+    current.transcript.claim = Claim(2, 5)
     commit(script, current, LOST, *[UNSENT] * 10, done())
     assert max(script.paused) * 1000 < RESERVATION_MS / 2
 
@@ -477,7 +479,7 @@ def test_holder_of_write_lock_does_not_sleep_through_the_reservation() -> None:
 def test_leader_interrupts_a_read_that_a_replay_has_moved_under_the_lock() -> None:
     script = Script().with_session()
     current = TransactionClient(script.state, Begin.DEFERRED)
-    locked = f.Result(0, msgspec.Raw(f.encode(f.Done(0, 0))), claim=f.Claim(2, 5))
+    locked = f.Result(0, msgspec.Raw(f.encode(Done(0, 0))), claim=Claim(2, 5))
     statement(script, current, done(), reads=True)
     statement(script, current, locked)
     with pytest.raises(errors.TransactionLost, match="over 1 s"):

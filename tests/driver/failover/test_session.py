@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_common.frames import MAX_NUMBER, SEQUENCE_MASK, TAG_SHIFT
+from raftsql_common.request_options import MAX_NUMBER
+from raftsql_common.stored_types import SEQUENCE_MASK, TAG_SHIFT
 from raftsql_driver.failover.session import AVOID_S, MAX_WRITES, Routes, WriteSession
 
 

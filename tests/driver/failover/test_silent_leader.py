@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from raftsql_common import frames as f
+from raftsql_common.stored_types import Work
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import connect
 from raftsql_driver.conninfo import ConnInfo
@@ -76,7 +77,7 @@ def test_new_request_beside_slow_one_is_probed_early() -> None:
 
 def test_large_message_delays_only_the_timeout() -> None:
     nodes = Cluster()
-    nodes.leader._waiting.append(f.Run(next_id(), f.Work.EXECUTE, bytes(1 << 20)))
+    nodes.leader._waiting.append(f.Run(next_id(), Work.EXECUTE, bytes(1 << 20)))
     nodes.leader.next_message()
     nodes.wait(2 * protocol.UNRESPONSIVE_S, responds=False)
     assert (nodes.asked, nodes.leader.closed) == (["c"], "")

@@ -16,12 +16,11 @@ from raftsql_common.frames import (
     Leader,
     Release,
     Run,
-    Statement,
     Validate,
     ValidationResult,
-    Work,
     encode,
 )
+from raftsql_common.stored_types import Statement, Work
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_driver.failover.retries import next_id

@@ -9,6 +9,7 @@ import pytest
 
 from raftsql_common import frames as f
 from raftsql_common.platform import monotonic
+from raftsql_common.stored_types import Statement, Work
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.network import protocol
@@ -35,8 +36,8 @@ async def stream_to(node: str, **options: str) -> AsyncStream:
 
 
 def make_request(number: int, size_bytes: int = 0) -> f.Run:
-    body = f.encode(f.Statement("SELECT length(?)", ["x" * size_bytes]))
-    return f.Run(number, f.Work.EXECUTE, body)
+    body = f.encode(Statement("SELECT length(?)", ["x" * size_bytes]))
+    return f.Run(number, Work.EXECUTE, body)
 
 
 def future() -> asyncio.Future[Any]:
@@ -56,8 +57,8 @@ async def test_responses_are_matched_to_requests(server: FakeServer) -> None:
 async def test_rows_of_canceled_request_are_released(server: FakeServer) -> None:
     stream = await opened(server)
     ticket = future()
-    body = f.encode(f.Statement("SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3", []))
-    stream.submit(f.Run(1, f.Work.EXECUTE, body, page_rows=1), ticket)
+    body = f.encode(Statement("SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3", []))
+    stream.submit(f.Run(1, Work.EXECUTE, body, page_rows=1), ticket)
     ticket.cancel()
     for number in (2, 3):
         other = future()
@@ -154,9 +155,9 @@ async def test_slow_large_message_does_not_mark_node_unresponsive(
         port = proxy.sockets[0].getsockname()[1]
         stream = await stream_to(f"127.0.0.1:{port}")
         text = "SELECT ?" if slow == "back" else "SELECT length(?)"
-        body = f.encode(f.Statement(text, ["x" * (16 << 20)]))
+        body = f.encode(Statement(text, ["x" * (16 << 20)]))
         ticket = future()
-        stream.submit(f.Run(1, f.Work.EXECUTE, body), ticket)
+        stream.submit(f.Run(1, Work.EXECUTE, body), ticket)
         assert type(await ticket) is f.Page
         await stream.close()
         await finished.wait()

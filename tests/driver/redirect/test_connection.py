@@ -15,7 +15,7 @@ import apsw
 import pytest
 
 import raftsql
-from raftsql_common.frames import Timeouts
+from raftsql_common.request_options import Timeouts
 from raftsql_common.sqlite_config import DB_CONFIG
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer

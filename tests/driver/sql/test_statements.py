@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftsql_common.frames import Settings
+from raftsql_common.stored_types import Settings
 from raftsql_driver.errors import NotSupportedError, ProgrammingError
 from raftsql_driver.sql import statements
 from raftsql_driver.sql.statements import Control, split, statement_traits, with_setting

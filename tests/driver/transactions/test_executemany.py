@@ -11,6 +11,7 @@ import pytest
 
 from raftsql_common import frames as f
 from raftsql_common import spool
+from raftsql_common.stored_types import Work
 from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, connect
@@ -183,7 +184,7 @@ def test_executemany_accepts_mappings_and_large_rows(server: FakeServer, table: 
     before = server.seen["Run"]
     rows_ = [{"b": "x" * 400_000} for _ in range(6)]
     assert table.executemany("INSERT INTO t(b) VALUES(:b)", rows_).rowcount == 6
-    bodies = [len(x.body) for x in server.frames if isinstance(x, f.Run) and x.work == f.Work.MANY]
+    bodies = [len(x.body) for x in server.frames if isinstance(x, f.Run) and x.work == Work.MANY]
     assert server.seen["Run"] - before == 6 or max(bodies) <= 1 << 20
 
 

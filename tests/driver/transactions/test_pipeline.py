@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftsql_common import frames as f
+from raftsql_common.stored_types import ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, Cursor
@@ -139,7 +140,7 @@ def test_changing_autocommit_commits_queued_statements(
 def test_pipeline_that_begins_transaction_follows_new_leader(
     server: FakeServer, table: Connection
 ) -> None:
-    server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later")]
+    server.faults.reject = [f.ErrorResponse(0, ErrorCode.OVERLOADED, "later")]
     with table.pipeline():
         table.execute(INSERT, ("x",))
         table.execute(INSERT, ("y",))
@@ -220,10 +221,10 @@ def test_handled_error_does_not_prevent_commit(server: FakeServer, table: Connec
     assert server.query("SELECT b FROM t") == [("x",), ("y",)]
 
 
-@pytest.mark.parametrize("code", [f.ErrorCode.OVERLOADED, f.ErrorCode.NOT_LEADER])
+@pytest.mark.parametrize("code", [ErrorCode.OVERLOADED, ErrorCode.NOT_LEADER])
 @pytest.mark.parametrize("rejected", [1, 3])
 def test_rejected_pipeline_is_sent_again(
-    server: FakeServer, table: Connection, code: f.ErrorCode, rejected: int
+    server: FakeServer, table: Connection, code: ErrorCode, rejected: int
 ) -> None:
     server.faults.reject = [f.ErrorResponse(0, code, "later")] * rejected
     assert insert_two(table).lastrowid == 2

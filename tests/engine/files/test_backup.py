@@ -12,7 +12,8 @@ from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.sql.access import AddUser, RemoveUser, Role
-from raftsql.sql.commands import CommandKind, Done, Settings, of_user
+from raftsql.sql.commands import CommandKind, of_user
+from raftsql_common.stored_types import Done, Settings
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 from tests.support.engine import Harness, store_position
 from tests.support.snapshots import take_backup

@@ -14,16 +14,9 @@ from raftsql.engine.files.restore import install
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import Entry, EntryKind, Position
-from raftsql.sql.commands import (
-    CommandKind,
-    Done,
-    OpenSessionBody,
-    Restore,
-    decode_result,
-    encode,
-    encode_command,
-)
+from raftsql.sql.commands import CommandKind, OpenSessionBody, Restore, encode, encode_command
 from raftsql_common.backup_label import BackupOrigin, add_label
+from raftsql_common.stored_types import Done, decode_result
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 from tests.engine.power_loss import PowerFile, PowerVFS
 from tests.support.engine import logged_write

@@ -13,7 +13,8 @@ import pytest
 from raftsql.engine.errors import with_code
 from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.files.vacuum import index_in
-from raftsql.sql.commands import CommandKind, Done, Failed
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import Done, Failed
 from tests.engine.faulty_disk import FaultyDisk
 from tests.support.engine import Harness
 

@@ -25,7 +25,7 @@ from raftsql.sql.allowlist import (
     ADDED_FUNCTIONS,
     UNSTABLE_FUNCTIONS,
 )
-from raftsql.sql.commands import Done, Failed
+from raftsql_common.stored_types import Done, Failed
 from tests.support.engine import TIMED_OUT, Harness
 
 

@@ -27,8 +27,8 @@ from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.sqlite import fingerprint
 from raftsql.sql.allowlist import QUERY_FUNCTIONS
 from raftsql.sql.classify import DeterminismMode
-from raftsql.sql.commands import Done, ErrorCode, Failed
 from raftsql.sql.request_checks import statement_info
+from raftsql_common.stored_types import Done, ErrorCode, Failed
 from tests.engine.sqlite.test_authorizer import HIDING_PLACES
 from tests.engine.transactions.test_transaction import ON, Pair
 from tests.support.engine import Harness

@@ -18,8 +18,8 @@ from raftsql.engine.queries.reader import (
     query_failure,
 )
 from raftsql.engine.sqlite.connection import QUERY_CACHE_SIZE, open_writer
-from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
+from raftsql_common.stored_types import Column, ErrorCode, Failed
 from tests.support.engine import Harness
 from tests.support.readers import Readers, with_schema
 

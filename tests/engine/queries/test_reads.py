@@ -27,12 +27,7 @@ from raftsql.replica.reads import worker_pool
 from raftsql.replica.reads.worker_pool import MAX_CURSORS
 from raftsql.replica.requests import Read
 from raftsql.sql.allowlist import GET_PRAGMAS
-from raftsql.sql.commands import (
-    Column,
-    ErrorCode,
-    Failed,
-    Parameters,
-)
+from raftsql_common.stored_types import Column, ErrorCode, Failed, Parameters
 from tests.support.engine import store_position
 from tests.support.readers import Outcome, Readers, Rejected
 

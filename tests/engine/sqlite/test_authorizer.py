@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.sqlite.authorizer import Authorizer, authorize_query
 from raftsql.sql.allowlist import REJECTED_FUNCTIONS
-from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings
 from tests.support.engine import Harness
 
 SCHEMA = (

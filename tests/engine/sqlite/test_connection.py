@@ -17,7 +17,7 @@ from raftsql.engine.queries.reader import Reader
 from raftsql.engine.sqlite import connection, fingerprint, system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection, open_writer
 from raftsql.engine.sqlite.fingerprint import fingerprint as compute_fingerprint
-from raftsql.sql.commands import Failed
+from raftsql_common.stored_types import Failed
 
 CLOCK_MS = 1_700_000_000_123
 

@@ -14,7 +14,7 @@ from raftsql.engine.sqlite.schema import (
     tables_with_prefix,
 )
 from raftsql.engine.statements.changed_rows import MAX_ROWID
-from raftsql.sql.commands import Done, ErrorCode, Failed
+from raftsql_common.stored_types import Done, ErrorCode, Failed
 from tests.support.engine import Harness
 
 

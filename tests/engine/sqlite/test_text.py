@@ -7,8 +7,9 @@ import codecs
 import apsw
 import pytest
 
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, Statement
+from raftsql.sql.commands import CommandKind
 from raftsql_common.exact_rows import exact_rows
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings, Statement
 from tests.engine.test_changes import newest
 from tests.support.engine import Harness, execute
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.sql.commands import Done
+from raftsql_common.stored_types import Done
 from tests.support.engine import Harness, dump
 
 TABLE = ("CREATE TABLE t(a DEFAULT (random()), changes)", "INSERT INTO t VALUES (1, 1)")

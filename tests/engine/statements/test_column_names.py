@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.sql.commands import Done, Failed
+from raftsql_common.stored_types import Done, Failed
 from tests.support.engine import Harness
 
 FIVE = "SELECT 1 a, 2 a, 3 A, 4 a, 5 a"

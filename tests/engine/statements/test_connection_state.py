@@ -9,17 +9,8 @@ import pytest
 
 from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
-from raftsql.sql.commands import (
-    ZERO_COUNTERS,
-    CommandKind,
-    Done,
-    ExecuteMany,
-    Failed,
-    Many,
-    Settings,
-    Statement,
-    encode,
-)
+from raftsql.sql.commands import ZERO_COUNTERS, CommandKind, ExecuteMany, encode
+from raftsql_common.stored_types import Done, Failed, Many, Settings, Statement
 from tests.engine.statements.test_view_columns import run_each
 from tests.support.engine import Harness, dump, execute, inline_path
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.commands import Counters, Done
+from raftsql.sql.commands import Counters
+from raftsql_common.stored_types import Done
 from tests.support.engine import TIMED_OUT, Harness
 
 HUGE = Counters(changes=1 << 62)

@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from raftsql.engine.errors import DROP_TABLE_HINT
-from raftsql.sql.commands import Done, Failed, Settings
+from raftsql_common.stored_types import Done, Failed, Settings
 from tests.engine.transactions.test_transaction import Pair
 from tests.support.engine import TIMED_OUT, Harness, dump
 

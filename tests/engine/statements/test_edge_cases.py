@@ -19,18 +19,8 @@ from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import ABORTED
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.commands import (
-    ZERO_COUNTERS,
-    CommandKind,
-    Done,
-    ExecuteMany,
-    Failed,
-    Many,
-    Settings,
-    Statement,
-    encode,
-    of_user,
-)
+from raftsql.sql.commands import ZERO_COUNTERS, CommandKind, ExecuteMany, encode, of_user
+from raftsql_common.stored_types import Done, Failed, Many, Settings, Statement
 from tests.engine.transactions.test_transaction import Pair, commit_error
 from tests.support.engine import Harness, Log, dump, execute, rows
 from tests.support.snapshots import take_snapshot

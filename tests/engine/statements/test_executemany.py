@@ -15,14 +15,8 @@ from hypothesis import strategies as st
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.transactions.ordinary import ABORTED, OrdinaryTransaction
 from raftsql.sql import commands
-from raftsql.sql.commands import (
-    Done,
-    ErrorCode,
-    ExecuteMany,
-    Failed,
-    Many,
-    Settings,
-)
+from raftsql.sql.commands import ExecuteMany
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Many, Settings
 from tests.support.engine import TIMED_OUT, Harness, dump, execute
 
 ON = Settings.FOREIGN_KEYS

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftsql.sql.commands import Done, Settings
+from raftsql_common.stored_types import Done, Settings
 from tests.support.engine import CLOCK_MS, TIMED_OUT, Harness, execute, request, timeout_after
 
 WORDS = 2_000

@@ -22,7 +22,7 @@ from raftsql.engine.files import checksum
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.sqlite.shadow_tables import created_layouts, layout_of
 from raftsql.sql.allowlist import FTS3_MODULES
-from raftsql.sql.commands import Done, ErrorCode, Failed, Settings, decode_result
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings, decode_result
 from tests.engine.transactions.test_transaction import ON, Pair, pair
 from tests.support.engine import Harness, Log, execute, rows
 from tests.support.marks import sample

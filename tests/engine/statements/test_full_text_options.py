@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.commands import ErrorCode, Failed, Settings
+from raftsql_common.stored_types import ErrorCode, Failed, Settings
 from tests.engine.statements.test_view_columns import run_each
 from tests.support.engine import Harness, execute
 

@@ -10,14 +10,8 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.statements.headers import HEADER_BYTES, header_of
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.sql.commands import (
-    CommandKind,
-    Settings,
-    Statement,
-    decode_statement,
-    encode,
-    encode_command,
-)
+from raftsql.sql.commands import CommandKind, decode_statement, encode, encode_command
+from raftsql_common.stored_types import Settings, Statement
 
 FIELDS = {
     "settings": Settings.FOREIGN_KEYS,

@@ -17,8 +17,9 @@ from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.sqlite import definitions
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements import interrupt, kept_memory, schema_rules, schema_state
-from raftsql.sql.commands import CommandKind, Done, Failed, Settings
+from raftsql.sql.commands import CommandKind
 from raftsql.sql.request_checks import statement_info
+from raftsql_common.stored_types import Done, Failed, Settings
 from raftsql_common.tokens import Token, tokenize
 from tests.support.engine import TIMED_OUT, Harness, execute, is_inline
 

@@ -10,7 +10,8 @@ import pytest
 
 from raftsql.engine.statements import kept_memory
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
-from raftsql.sql.commands import ZERO_COUNTERS, Done, Settings, Statement
+from raftsql.sql.commands import ZERO_COUNTERS
+from raftsql_common.stored_types import Done, Settings, Statement
 from tests.support.engine import Harness, execute
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,8 @@ import apsw
 import pytest
 
 from raftsql.engine.statements import changed_rows, compiler, interrupt
-from raftsql.sql.commands import CommandKind, Done, Settings
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import Done, Settings
 from tests.engine.transactions.test_transaction import Pair
 from tests.support.engine import Harness, execute
 

@@ -19,7 +19,7 @@ import pytest
 from raftsql.engine.queries.reader import RowPage, ServerCursor
 from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.replica.requests import Read
-from raftsql.sql.commands import Done, Failed, Settings
+from raftsql_common.stored_types import Done, Failed, Settings
 from tests.support.engine import Harness, execute
 from tests.support.readers import Outcome, Readers, with_schema
 

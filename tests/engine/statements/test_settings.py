@@ -13,7 +13,7 @@ import pytest
 from raftsql.engine.queries.read_worker import CloseView, QueryRows, QueryWorker, RunQuery
 from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.statements.like import LIKE_IS_STORED
-from raftsql.sql.commands import Done, Failed, Settings
+from raftsql_common.stored_types import Done, Failed, Settings
 from tests.support.engine import Harness, dump, execute
 
 DEFAULT = Settings.FOREIGN_KEYS

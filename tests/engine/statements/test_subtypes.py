@@ -7,7 +7,7 @@ import pytest
 
 from raftsql.engine.functions.registry import add_functions
 from raftsql.sql.allowlist import DETERMINISTIC_FUNCTIONS, SUBTYPE_FUNCTIONS
-from raftsql.sql.commands import Done, Failed
+from raftsql_common.stored_types import Done, Failed
 from tests.support.engine import Harness
 
 TABLE = "CREATE TABLE t(doc, owner, lazy AS (json_quote(doc)), kept AS (json_quote(doc)) STORED)"

@@ -11,8 +11,9 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.sql.access import Access, AddUser, Grant, Role, User
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, of_user
+from raftsql.sql.commands import CommandKind, of_user
 from raftsql_common.frames import decode_rows
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings
 from tests.support.engine import Harness, store_position
 from tests.support.readers import Readers
 from tests.support.write_paths import BOTH_PATHS

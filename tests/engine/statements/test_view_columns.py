@@ -10,8 +10,8 @@ import pytest
 
 from raftsql.engine.errors import with_code
 from raftsql.engine.statements import schema_rules
-from raftsql.sql.commands import Done, Failed, Settings
 from raftsql.sql.request_checks import statement_info
+from raftsql_common.stored_types import Done, Failed, Settings
 from tests.support.engine import Harness, dump, execute
 
 LOG = "CREATE TABLE log(value)"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.commands import Done
+from raftsql_common.stored_types import Done
 from tests.engine.statements.test_view_columns import (
     RUNS,
     assert_nodes_agree,

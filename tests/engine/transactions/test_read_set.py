@@ -16,7 +16,8 @@ from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.engine.transactions import read_set
 from raftsql.engine.transactions.read_set import RecordedRead, tables_written
 from raftsql.raft.messages import Entry
-from raftsql.sql.commands import Counters, Failed, Settings, Statement
+from raftsql.sql.commands import Counters
+from raftsql_common.stored_types import Failed, Settings, Statement
 from tests.engine.test_unexpected_errors import BROKEN, QUERY, break_index
 from tests.support.engine import Harness, execute, inline_path, timeout_after
 from tests.support.marks import sample

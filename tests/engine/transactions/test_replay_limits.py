@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
-from raftsql.sql.commands import Done, Failed, Settings
+from raftsql_common.stored_types import Done, Failed, Settings
 from tests.support.engine import CLOCK_MS, TIMED_OUT, Harness, execute, request, timeout_after
 
 ROWS = 20_000

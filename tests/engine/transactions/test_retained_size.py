@@ -8,17 +8,8 @@ import pytest
 from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.transactions import concurrent, read_set
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
-from raftsql.sql.commands import (
-    ZERO_COUNTERS,
-    ErrorCode,
-    ExecuteMany,
-    Failed,
-    Many,
-    Parameters,
-    Settings,
-    Statement,
-    encode,
-)
+from raftsql.sql.commands import ZERO_COUNTERS, ExecuteMany, encode
+from raftsql_common.stored_types import ErrorCode, Failed, Many, Parameters, Settings, Statement
 from tests.support.engine import Harness, execute, inline_path
 
 

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.raft.messages import Entry
-from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Settings, Statement
+from raftsql.sql.commands import Counters
 from raftsql_common.sqlite_config import LIMITS
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings, Statement
 from tests.support.engine import Harness, dump, execute, request
 from tests.support.write_paths import BOTH_PATHS, only_path
 

@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 
 from raftsql.engine.apply import StateMachine
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.sql import commands
-from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Parameters, Settings, decode_result
 from tests.support.engine import TIMED_OUT, Log, dump
 
 INSERT = "INSERT INTO t(b) VALUES (?)"
@@ -59,10 +58,10 @@ def check_batching(tmp_path: Path, log: Log) -> list[Any]:
     alone = apply_in_batches(tmp_path / "alone", log.entries, range(1, len(log.entries)))
     together = apply_in_batches(tmp_path / "together", log.entries, [3])
     assert together == alone
-    return [None if a is None else commands.decode_result(a) for a in together[0]]
+    return [None if a is None else decode_result(a) for a in together[0]]
 
 
-def repeated(log: Log, sql: str, rows: Sequence[commands.Parameters], **header: Any) -> None:
+def repeated(log: Log, sql: str, rows: Sequence[Parameters], **header: Any) -> None:
     for row in rows:
         log.sql(sql, row, **header)
 

@@ -22,17 +22,9 @@ from raftsql.engine.statements.runner import Statements
 from raftsql.engine.transactions.ordinary import ABORTED
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.commands import (
-    CommandKind,
-    Done,
-    ErrorCode,
-    Failed,
-    Settings,
-    Work,
-    encode,
-    of_user,
-)
+from raftsql.sql.commands import CommandKind, encode, of_user
 from raftsql.sql.request_checks import check_statement
+from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings, Work
 from tests.support.engine import Harness, dump, execute
 from tests.support.write_paths import BOTH_PATHS
 

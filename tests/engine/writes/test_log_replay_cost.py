@@ -7,7 +7,8 @@ from pathlib import Path
 
 from raftsql.engine.statements.changed_rows import HUGE_ROW_BYTES
 from raftsql.engine.statements.compiler import MAX_CACHED_PROGRAM_BYTES
-from raftsql.sql.commands import Counters, Settings
+from raftsql.sql.commands import Counters
+from raftsql_common.stored_types import Settings
 from tests.support.engine import TIMED_OUT, Harness, execute
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftsql.engine.statements import compiler
 from raftsql.engine.writes.reservations import MAX_COUNTERS, MAX_REWRITTEN_CHARACTERS
-from raftsql.sql.commands import Done, Statement
+from raftsql_common.stored_types import Done, Statement
 from tests.support.engine import Harness
 
 INSERT = Statement("INSERT INTO t VALUES (NULL)")

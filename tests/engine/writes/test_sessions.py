@@ -15,8 +15,16 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.writes import sessions
 from raftsql.sql import commands
 from raftsql.sql.access import AddUser, RemoveUser, Role
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, WriteSessionOpened
-from raftsql_common.frames import TAG_SHIFT
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import (
+    TAG_SHIFT,
+    Done,
+    ErrorCode,
+    Failed,
+    Settings,
+    WriteSessionOpened,
+    decode_result,
+)
 from tests.support.engine import Log, dump, execute
 from tests.support.write_paths import BOTH_PATHS, only_path
 
@@ -192,7 +200,7 @@ def test_client_at_limit_continues_after_acknowledging(
     harness.batch(*(harness.log.sql(INSERT, [n], session=client, sequence=n) for n in range(1, 5)))
     header = {"session": client, "acknowledged": 2}
     if alone:
-        transaction = harness.machine.begin_transaction(commands.Settings.FOREIGN_KEYS)
+        transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
         execute(transaction, "INSERT INTO t(b) VALUES (5)")
         result = harness.commit(transaction, sequence=5, **header)
     else:
@@ -456,7 +464,7 @@ def test_sessions_survive_copy_of_file(harness: Any, client: int, tmp_path: Path
     entry = harness.log.sql(INSERT, ["x"], session=client, sequence=1)
     (result,) = other.apply([entry])
     assert result is not None
-    assert commands.decode_result(result) == Done(1, 1)
+    assert decode_result(result) == Done(1, 1)
     assert other.applied.index == 4
     other.close()
 

@@ -20,16 +20,8 @@ from raftsql.engine.statements.interrupt import ABANDONED
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.sql.commands import (
-    CommandKind,
-    Done,
-    Failed,
-    Many,
-    Settings,
-    Statement,
-    decode_result,
-    decode_write,
-)
+from raftsql.sql.commands import CommandKind, decode_write
+from raftsql_common.stored_types import Done, Failed, Many, Settings, Statement, decode_result
 from tests.support.engine import TIMED_OUT, Harness, dump, execute, request
 
 ON = Settings.FOREIGN_KEYS

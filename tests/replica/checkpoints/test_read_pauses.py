@@ -14,7 +14,7 @@ from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.checkpoints import rules
 from raftsql.replica.requests import Read
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from tests.support.checkpoints import PAGE_BYTES, CheckpointedNode
 from tests.support.readers import Outcome, Rejected
 

@@ -21,15 +21,8 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.files import background_jobs
 from raftsql.replica.files.background_jobs import MAX_CACHED_CHECKSUMS, NoChecksum
 from raftsql.replica.files.install import FetchedSnapshot
-from raftsql.sql.commands import (
-    CommandKind,
-    Done,
-    Failed,
-    OpenSessionBody,
-    Restore,
-    encode,
-    encode_command,
-)
+from raftsql.sql.commands import CommandKind, OpenSessionBody, Restore, encode, encode_command
+from raftsql_common.stored_types import Done, Failed
 from tests.support.engine import logged_write
 from tests.support.running_replica import RunningReplica, running
 from tests.support.snapshots import digest, take_snapshot

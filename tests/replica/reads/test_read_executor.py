@@ -14,9 +14,9 @@ from raftsql.engine.queries.reader import FatalReadError, ReadBusy, Reader
 from raftsql.replica.reads.read_executor import MAX_BATCH, ReadExecutor
 from raftsql.replica.reads.worker_process import WorkerProcess
 from raftsql.replica.requests import Read, RequestError
-from raftsql.sql.commands import ErrorCode
 from raftsql.util import time_slices
 from raftsql_common.frames import decode_rows
+from raftsql_common.stored_types import ErrorCode
 from tests.support.running_replica import FutureResponder, running
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 

@@ -6,7 +6,8 @@ import pytest
 
 from raftsql.raft.messages import Append, Heartbeat, Impairment, ReadIndexRequest, ReadIndexResponse
 from raftsql.replica import requests
-from raftsql.sql.commands import Consistency, ErrorCode
+from raftsql_common.request_options import Consistency
+from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import ReplicaHarness, command, noop
 
 COUNT = "SELECT count(*) FROM t"

@@ -16,8 +16,8 @@ from raftsql.engine.changes import ChangeFilter, changes_since, filter_error
 from raftsql.replica.reads import watches
 from raftsql.replica.reads.watches import Poll
 from raftsql.sql.access import Access, User
-from raftsql.sql.commands import ErrorCode, Failed, decode_result
 from raftsql.util import time_slices
+from raftsql_common.stored_types import ErrorCode, Failed, decode_result
 from tests.support.running_replica import running
 from tests.support.waiting import until
 

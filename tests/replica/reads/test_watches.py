@@ -19,7 +19,7 @@ from raftsql.raft.messages import NO_NODE
 from raftsql.replica.reads import watches
 from raftsql.replica.requests import RequestError
 from raftsql.session.loopback import LoopbackCluster
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from tests.support.console import served
 from tests.support.running_replica import FutureResponder, running
 from tests.support.waiting import until

@@ -8,7 +8,8 @@ from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Append, AppendAccepted, VoteResponse
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue import batches
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, OpenSessionBody, encode
+from raftsql.sql.commands import CommandKind, OpenSessionBody, encode
+from raftsql_common.stored_types import Done, ErrorCode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command, noop
 from tests.support.write_paths import BOTH_PATHS, only_path
 

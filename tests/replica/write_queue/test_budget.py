@@ -10,8 +10,8 @@ import pytest
 
 from raftsql.engine.writes import inline
 from raftsql.engine.writes.inline import PENALTY_RUNS
-from raftsql.sql.commands import ErrorCode
 from raftsql.sql.cost import MAX_INLINE_SECONDS, MAX_INLINE_STEPS, MAX_INLINE_VALUE_BYTES
+from raftsql_common.stored_types import ErrorCode
 from tests.support.engine import is_inline
 from tests.support.replica_harness import ReplicaHarness
 

@@ -23,8 +23,9 @@ from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.write_queue.commits import MAX_DEFER_MS
 from raftsql.replica.write_queue.proposer import MAX_CHUNKS_IN_FLIGHT
-from raftsql.sql.commands import CommandKind, ErrorCode
+from raftsql.sql.commands import CommandKind
 from raftsql_common import spool
+from raftsql_common.stored_types import ErrorCode
 from tests.support.engine import rows
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 from tests.support.write_paths import BOTH_PATHS, only_path

@@ -24,8 +24,9 @@ from raftsql.replica.write_queue.claims import (
     is_superseded,
 )
 from raftsql.replica.write_queue.transactions import LockMode
-from raftsql.sql.commands import CommandKind, ErrorCode, Settings, encode
-from raftsql_common.frames import Claim
+from raftsql.sql.commands import CommandKind, encode
+from raftsql_common.request_options import Claim
+from raftsql_common.stored_types import ErrorCode, Settings
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 from tests.support.write_paths import BOTH_PATHS
 

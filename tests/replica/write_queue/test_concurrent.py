@@ -19,17 +19,8 @@ from raftsql.replica.write_queue.scheduler import (
 )
 from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, LockMode, TransactionRequest
 from raftsql.sql.access import AddUser, Role
-from raftsql.sql.commands import (
-    CommandKind,
-    ErrorCode,
-    ExecuteMany,
-    Many,
-    Settings,
-    Statement,
-    Work,
-    encode,
-    of_user,
-)
+from raftsql.sql.commands import CommandKind, ExecuteMany, encode, of_user
+from raftsql_common.stored_types import ErrorCode, Many, Settings, Statement, Work
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command
 from tests.support.write_paths import BOTH_PATHS, only_path
 

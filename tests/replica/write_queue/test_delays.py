@@ -8,7 +8,7 @@ import pytest
 
 from raftsql.raft.flow_control import MAX_DELAY_MS
 from raftsql.raft.messages import NO_NODE, Append, HeartbeatResponse, NodeId
-from raftsql.sql.commands import ErrorCode
+from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness
 
 INSERT = "INSERT INTO t (y) VALUES (1)"

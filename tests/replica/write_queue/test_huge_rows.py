@@ -20,7 +20,8 @@ from raftsql.replica.write_queue.transactions import (
     ScheduledTransaction,
     TransactionRequest,
 )
-from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import Done, Settings, Statement, decode_result
 from tests.support.replica_harness import ReplicaHarness
 from tests.support.running_replica import RunningReplica, running
 

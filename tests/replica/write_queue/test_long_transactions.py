@@ -6,7 +6,8 @@ import pytest
 
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.replica.session_expiry import EXPIRY_INTERVAL_MS, WriteSessionExpiry
-from raftsql.sql.commands import CommandKind, ErrorCode, encode
+from raftsql.sql.commands import CommandKind, encode
+from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import ReplicaHarness
 
 INSERT = "INSERT INTO t (y) VALUES ('secret')"

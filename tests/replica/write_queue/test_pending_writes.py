@@ -9,7 +9,8 @@ from raftsql.raft.ready import Proposed
 from raftsql.replica import requests
 from raftsql.replica.requests import PendingWrites, Write
 from raftsql.replica.write_queue.lock import WriteLock
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, encode
+from raftsql.sql.commands import CommandKind, encode
+from raftsql_common.stored_types import Done, ErrorCode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command, noop
 
 DONE = encode(Done(1, 0))

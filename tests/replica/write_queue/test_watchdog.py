@@ -14,7 +14,8 @@ from raftsql.engine.statements.compiler import Compiler
 from raftsql.engine.statements.interrupt import Interrupter, no_limit
 from raftsql.replica.requests import StatementCheck, Write
 from raftsql.replica.write_queue.watchdog import GRACE_MS, NOTICE_MS, Watchdog
-from raftsql.sql.commands import CommandKind, ErrorCode
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import ReplicaHarness
 
 INTERVAL_MS = 100

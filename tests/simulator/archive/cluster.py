@@ -26,7 +26,8 @@ from raftsql.backup.signing import ArchiveKey
 from raftsql.raft.membership import UpdateMember
 from raftsql.replica.database import StoppedDatabase
 from raftsql.replica.files.compaction import LogLimits
-from raftsql.sql.commands import CommandKind, Done, Statement, encode
+from raftsql.sql.commands import CommandKind, encode
+from raftsql_common.stored_types import Done, Statement
 from tests.support.archive import KEY
 from tests.support.running_replica import running
 from tests.support.waiting import until

@@ -25,24 +25,20 @@ from raftsql.replica.write_queue.transactions import (
     ScheduledTransaction,
     TransactionRequest,
 )
-from raftsql.sql.commands import (
-    CommandKind,
-    Consistency,
+from raftsql.sql.commands import CommandKind, ExecuteMany, OpenSessionBody, decode_statement, encode
+from raftsql_common.frames import decode_rows
+from raftsql_common.request_options import Consistency, StatementOptions
+from raftsql_common.stored_types import (
     Done,
     ErrorCode,
-    ExecuteMany,
     Failed,
     Many,
-    OpenSessionBody,
     Settings,
     Statement,
     Work,
     WriteSessionOpened,
     decode_result,
-    decode_statement,
-    encode,
 )
-from raftsql_common.frames import StatementOptions, decode_rows
 from tests.simulator.replicas import random_sql
 from tests.simulator.replicas.builds import INSERT_COMPUTED, UPDATE_COMPUTED
 from tests.simulator.replicas.process import Process

@@ -38,14 +38,8 @@ from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.lock import Purpose, WriteLock
 from raftsql.replica.write_queue.scheduler import TransactionScheduler
-from raftsql.sql.commands import (
-    ErrorCode,
-    Failed,
-    Settings,
-    WriteBody,
-    decode_result,
-    encode,
-)
+from raftsql.sql.commands import WriteBody, encode
+from raftsql_common.stored_types import ErrorCode, Failed, Settings, decode_result
 from tests.simulator.injected_bugs import assert_bug_is_current
 from tests.simulator.replicas.simulation import Outcome, Scenario, simulate
 

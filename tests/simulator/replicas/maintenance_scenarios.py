@@ -14,7 +14,8 @@ from raftsql.replica.write_queue.transactions import (
     ScheduledTransaction,
     TransactionRequest,
 )
-from raftsql.sql.commands import CommandKind, Done, Settings, Statement
+from raftsql.sql.commands import CommandKind
+from raftsql_common.stored_types import Done, Settings, Statement
 from tests.simulator.replicas.process import Process
 from tests.simulator.timeline import MS
 from tests.support.replica_harness import RecordingReply

@@ -8,7 +8,8 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from raftsql.sql.commands import ExecuteMany, Many, Settings, Statement, Work, encode
+from raftsql.sql.commands import ExecuteMany, encode
+from raftsql_common.stored_types import Many, Settings, Statement, Work
 
 _FULL_TEXT: Final = "CREATE VIRTUAL TABLE IF NOT EXISTS f USING fts5(x, y)"
 _TRIGGER: Final = (
