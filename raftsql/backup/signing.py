@@ -121,7 +121,7 @@ class ArchiveKey:
         return encrypt_with(_derive(self._keys[0], "cipher"), password_key, "")
 
     def decrypt(self, encrypted: bytes) -> bytes:
-        """Decrypt a password key. Raises `raftsql.auth.secret.DecryptionError`."""
+        """Decrypt a password key. Raises `raftsql.auth.secret.WrongSecret`."""
         return decrypt_with([_derive(key, "cipher") for key in self._keys], encrypted, "")
 
 

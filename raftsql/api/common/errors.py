@@ -135,7 +135,7 @@ def as_http_error(error: Exception) -> HttpError:
             return HttpError(500, "failed", "the request failed; see the node's log")
 
 
-class ErrorBody(msgspec.Struct, omit_defaults=True):
+class ErrorResponse(msgspec.Struct, omit_defaults=True):
     """The JSON body of an error. `hint` suggests a next step, unless `message` includes one."""
 
     message: str
@@ -146,7 +146,7 @@ class ErrorBody(msgspec.Struct, omit_defaults=True):
     """A copy of `message`, which Hrana clients expect if a whole request fails."""
 
 
-def error_body(error: errors.Error | HttpError) -> ErrorBody:
+def error_body(error: errors.Error | HttpError) -> ErrorResponse:
     """Return the JSON body for an error.
 
     For an error from SQLite, `code` is the extended code, such as SQLITE_CONSTRAINT_UNIQUE.
@@ -159,4 +159,4 @@ def error_body(error: errors.Error | HttpError) -> ErrorBody:
         extended = code if number > 0xFF else ""
     else:
         *_, code, extended = TRANSLATIONS[category_of(error)]
-    return ErrorBody(str(error), code, extended, as_http_error(error).hint)
+    return ErrorResponse(str(error), code, extended, as_http_error(error).hint)

@@ -20,7 +20,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
-from raftsql.api.common.errors import ErrorBody, HttpError, as_http_error, error_body
+from raftsql.api.common.errors import ErrorResponse, HttpError, as_http_error, error_body
 from raftsql.api.common.messages import (
     JsonResponse,
     check_host,
@@ -66,7 +66,7 @@ STATEMENTS: Final = Endpoint(
 ENDPOINTS: Final = {
     "/query": Endpoint(
         query.query,
-        query.JsonStatement | list[query.JsonStatement],
+        query.Query | list[query.Query],
         (query.QueryResult, query.QueryResults),
         "Run one statement, or a list of statements as one transaction",
     ),
@@ -224,7 +224,7 @@ def description() -> dict[str, Any]:
     types = [
         kind for endpoint in ENDPOINTS.values() for kind in (endpoint.body, *endpoint.responses)
     ]
-    types.append(ErrorBody)
+    types.append(ErrorResponse)
     reference = "#/components/schemas/{name}"
     schemas, components = msgspec.json.schema_components(types, ref_template=reference)
     schema_of = dict(zip(types, schemas, strict=True))
@@ -256,6 +256,6 @@ def _operation(endpoint: Endpoint, schema_of: Mapping[Any, Any]) -> dict[str, An
         operation["parameters"] = [{"name": name, **text} for name in endpoint.parameters]
     operation["responses"] = {
         "200": response("Success", *endpoint.responses),
-        "default": response("The request failed as a whole", ErrorBody),
+        "default": response("The request failed as a whole", ErrorResponse),
     }
     return operation

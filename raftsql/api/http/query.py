@@ -32,7 +32,7 @@ from raftsql_driver.embedded import Prepared
 from raftsql_driver.errors import Error, OutcomeUnknown, ResultLost
 
 
-class JsonStatement(msgspec.Struct):
+class Query(msgspec.Struct):
     """One statement and its parameters."""
 
     sql: str
@@ -56,12 +56,12 @@ class QueryResults(msgspec.Struct):
     results: list[QueryResult]
 
 
-async def query(exchange: HttpExchange, body: JsonStatement | list[JsonStatement]) -> ASGIApp:
+async def query(exchange: HttpExchange, body: Query | list[Query]) -> ASGIApp:
     """Run one statement, or a list of them as one transaction."""
     key = exchange.headers.get(b"idempotency-key")
     try:
         async with exchange.open_session(key) as session:
-            if isinstance(body, JsonStatement):
+            if isinstance(body, Query):
                 return JsonResponse(await _single(exchange, session, body, has_key=key is not None))
             check_statement_count(len(body))
             if any(item.consistency is not None for item in body):
@@ -79,18 +79,18 @@ async def query(exchange: HttpExchange, body: JsonStatement | list[JsonStatement
         raise HttpError(500, "outcome_unknown", str(error), hint=hint) from error
 
 
-def _size(query: JsonStatement) -> int:
+def _size(query: Query) -> int:
     return len(query.sql) + len(query.params or ())
 
 
-def _prepare(query: JsonStatement) -> Prepared:
+def _prepare(query: Query) -> Prepared:
     statement = statements.prepare(query.sql, parameters(query.params))
     statements.check_no_transaction_control(statement.traits)
     return statement
 
 
 async def _single(
-    exchange: HttpExchange, session: SqlSession, query: JsonStatement, *, has_key: bool
+    exchange: HttpExchange, session: SqlSession, query: Query, *, has_key: bool
 ) -> QueryResult:
     statement = await session.parser.run(_size(query), partial(_prepare, query))
     if has_key:
@@ -99,7 +99,7 @@ async def _single(
 
 
 async def _transaction(
-    exchange: HttpExchange, session: SqlSession, queries: list[JsonStatement]
+    exchange: HttpExchange, session: SqlSession, queries: list[Query]
 ) -> QueryResults:
     size = sum(map(_size, queries))
     prepared = await session.parser.run(size, lambda: [_prepare(item) for item in queries])
@@ -107,7 +107,7 @@ async def _transaction(
     return QueryResults([_result(result) for result in results])
 
 
-async def _script(session: SqlSession, queries: list[JsonStatement]) -> QueryResult:
+async def _script(session: SqlSession, queries: list[Query]) -> QueryResult:
     """Run the statements as a single atomic write, and return the total number of changes."""
 
     def prepare() -> Prepared:
@@ -155,7 +155,7 @@ class StatementsBody(msgspec.Struct):
     statements: list[str | StatementWithParameters]
 
 
-class JsonResult(msgspec.Struct):
+class StatementResult(msgspec.Struct):
     """The rows of one statement, and the number of rows that it changed."""
 
     columns: list[str]
@@ -166,14 +166,14 @@ class JsonResult(msgspec.Struct):
 class StatementResponse(msgspec.Struct):
     """The response to one statement."""
 
-    results: JsonResult
+    results: StatementResult
 
 
 async def run_statements(exchange: HttpExchange, body: StatementsBody) -> ASGIApp:
     """Run one statement, or several as one transaction."""
     check_statement_count(len(body.statements))
     queries = [
-        JsonStatement(item) if isinstance(item, str) else JsonStatement(item.q, item.params)
+        Query(item) if isinstance(item, str) else Query(item.q, item.params)
         for item in body.statements
     ]
     async with exchange.open_session() as session:
@@ -186,7 +186,7 @@ async def run_statements(exchange: HttpExchange, body: StatementsBody) -> ASGIAp
 
 def _statement_response(result: QueryResult) -> StatementResponse:
     columns, rows = result.columns or [], result.rows or []
-    return StatementResponse(JsonResult(columns, rows, result.changes or 0))
+    return StatementResponse(StatementResult(columns, rows, result.changes or 0))
 
 
 # `GET /watch?table=person` streams changes as server-sent events. Each event's ID is its position.

@@ -274,7 +274,7 @@ async def test_handles_leader_announcement_during_authentication(
         time.sleep(0.05)  # The event loop receives the announcement during this sleep.
 
     server.faults.password = "secret"
-    monkeypatch.setattr("raftsql_driver.network.protocol.Login.check", check)
+    monkeypatch.setattr("raftsql_driver.network.protocol.ScramLogin.check", check)
     connection = await AsyncConnection.connect(server.url, user="ann", password="secret")
     await connection.validate("SELECT 1")
     assert connection._cluster.state.routes.leader == "127.0.0.1:9"
