@@ -1,4 +1,4 @@
-"""The parts of a frame that travel unchanged to the replica, which knows nothing else of frames."""
+"""The options and limits of a request, which the replica needs without knowing about frames."""
 
 from __future__ import annotations
 

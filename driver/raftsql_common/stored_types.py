@@ -1,7 +1,8 @@
 """The types that the log and the session table store, and that frames carry in the same encoding.
 
 **Changing one of them changes a stored format.** Every later release must still read the logs,
-archives and databases that have them (see `tests/formats`).
+archives and databases that have them (see `tests/formats`). The only exception is the error codes
+of an `ErrorResponse`, which are never stored.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ the comment also works inside a transaction."""
 
 
 class Fixed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A structure that can't gain fields, because nodes store it. It is encoded as an array."""
+    """A structure that is encoded as an array, so it can't gain fields."""
 
 
 class Statement(Fixed, frozen=True):

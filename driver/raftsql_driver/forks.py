@@ -6,7 +6,7 @@ PID, and runs the resets if it has changed. An object keeps such state in `Guard
 which call `detect` at every read. Code that uses a module's registry or lock must call it first.
 
 Copies of a process from a memory snapshot have the same PID. The cluster tells their writes apart
-by their tags (see `frames.TAG_SHIFT`).
+by their tags (see `stored_types.TAG_SHIFT`).
 """
 
 from __future__ import annotations

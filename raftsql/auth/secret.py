@@ -100,7 +100,7 @@ class ClusterSecret:
     def decrypt(self, encrypted: bytes, user: str) -> bytes:
         """Decrypt a password verifier with the current secret or an older secret.
 
-        Raises DecryptionError if the verifier was encrypted with another secret or for another
+        Raises WrongSecret if the verifier was encrypted with another secret or for another
         user, or has been modified.
         """
         return decrypt_with(self.password_keys, encrypted, user)
@@ -121,7 +121,7 @@ def encrypt_with(key: bytes, content: bytes, label: str) -> bytes:
 
 
 def decrypt_with(keys: Iterable[bytes], encrypted: bytes, label: str) -> bytes:
-    """Decrypt a result of `encrypt_with`, with any of `keys`. Raises DecryptionError."""
+    """Decrypt a result of `encrypt_with`, with any of `keys`. Raises WrongSecret."""
     nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
     if len(nonce) == NONCE_BYTES:
         for key in keys:

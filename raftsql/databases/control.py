@@ -71,18 +71,18 @@ class Metrics(Struct, tag=True, frozen=True):
     """Return the metrics in Prometheus's text format, with the `database` label."""
 
 
-class ControlRequest(Struct, tag=True, frozen=True):
+class ControlRequest(Struct, tag="Request", frozen=True):
     number: int
     work: Copy | Metrics
 
 
-class ControlResponse(Struct, tag=True, frozen=True):
+class ControlResponse(Struct, tag="Response", frozen=True):
     number: int
     result: str = ""
     error: str = ""
 
 
-class ChildReport(Struct, tag=True, frozen=True):
+class ChildReport(Struct, tag="Report", frozen=True):
     """A child's state. Regular reports also show that the child's event loop is running."""
 
     summary: DatabaseSummary

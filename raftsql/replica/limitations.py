@@ -67,4 +67,4 @@ class Limitations:
 
     def _report(self) -> None:
         impairments = [_IMPAIRMENTS[each] for each in self._limitations]
-        self._node.report_condition(min(impairments, default=Impairment.NONE), space=self.space)
+        self._node.report_impairment(min(impairments, default=Impairment.NONE), space=self.space)

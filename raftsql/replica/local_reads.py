@@ -64,7 +64,7 @@ class LocalReads:
         is_large = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle
         )
-        self._check_for_stuck_reader(is_large)
+        self._check_for_blocking_reader(is_large)
         is_over_bound = replica_loop.machine.wal_bytes > replica_loop.checkpoints.bound_bytes
         is_paused = is_over_bound or (is_large and not self._is_held_by_client())
         is_usable = not (is_paused or replica.suspended or replica.node.removed)
@@ -92,7 +92,7 @@ class LocalReads:
             blockage is not None and blockage.repeats > 0 and not self._own_views.isdisjoint(views)
         )
 
-    def _check_for_stuck_reader(self, is_large: bool) -> None:
+    def _check_for_blocking_reader(self, is_large: bool) -> None:
         """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
 
         The checkpoint is stalled if it keeps stopping at the same page of a large WAL. Only a read
@@ -115,7 +115,7 @@ class LocalReads:
         is_stuck = blockage.repeats - self._excused_repeats >= MAX_BLOCKED_RESTARTS
         if is_stuck and not replica_loop.replica.suspended:
             self._blocked_at = None
-            replica_loop.installer.has_stuck_reader = True
+            replica_loop.installer.has_blocking_reader = True
             replica_loop.writer_thread.submit(
-                replica_loop.installer.evict_stuck_reader, short=False
+                replica_loop.installer.evict_blocking_reader, short=False
             )

@@ -96,13 +96,13 @@ class Admission:
         self.is_ready = True
 
     def examine(self, sql: str, mode: DeterminismMode) -> StatementInfo:
-        """Return the validation result for a statement in the given mode. Raises InvalidValue."""
+        """Return the validation result for a statement in the given mode. Raises RejectedValue."""
         return self._caches[mode].get(sql)
 
     def admit(self, run: Run) -> AdmittedRequest | Failed:
         """Validate a request.
 
-        Return the admitted request, or the SQL error to send to the client. Raises InvalidValue if
+        Return the admitted request, or the SQL error to send to the client. Raises RejectedValue if
         the request is malformed or too large.
         """
         if len(run.body) > MAX_BODY_BYTES:

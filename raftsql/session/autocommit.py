@@ -210,7 +210,7 @@ class Autocommit:
 def read_of(
     run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity, requests: OpenRequests
 ) -> Read:
-    """Build the `Read` for a Run frame. Raises InvalidValue."""
+    """Build the `Read` for a Run frame. Raises RejectedValue."""
     statement = admitted.statements[0]
     assert isinstance(statement, Statement), "only writes have several rows of parameters"
     user = 0 if identity.is_anonymous else identity.user(run)

@@ -25,7 +25,7 @@ from raftsql_common.frames import ServerFrame
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.failover.retries import ClusterView
+from raftsql_driver.failover.retries import KnownClusterState
 from raftsql_driver.failover.session import Routes
 from raftsql_driver.network.protocol import SharedCredentials
 from raftsql_driver.network.race import Race
@@ -175,7 +175,7 @@ class LoopbackCluster(AsyncCluster):
             replay_transactions=False,  # The transcripts would take up the node's memory.
         )
         super().__init__(address, asyncio.get_running_loop())
-        self.state = ClusterView(_OneNode([NODE]), time.monotonic)
+        self.state = KnownClusterState(_OneNode([NODE]), time.monotonic)
         self._service = service
         self._caller = caller
 

@@ -94,9 +94,7 @@ class RequestSpan:
         """End the span. An outcome of None means that the client disconnected."""
         ended_ns = self._now_ns()
         if self._span.is_recording():
-            if (
-                self._reached or outcome is RequestOutcome.DONE
-            ):  # Otherwise it was rejected immediately.
+            if self._reached or outcome is RequestOutcome.DONE:  # Or else it was rejected at once.
                 self._record_parts(ended_ns)
             label = "canceled" if outcome is None else outcome.name.lower()
             self._span.set_attribute("raftsql.outcome", label)

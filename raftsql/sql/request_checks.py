@@ -118,7 +118,7 @@ class StatementCache:
         self._characters = 0
 
     def get(self, text: str) -> StatementInfo:
-        """Classify and validate a statement. Raise InvalidValue if it is too long."""
+        """Classify and validate a statement. Raise RejectedValue if it is too long."""
         return self._young.get(text) or self._remember(text)
 
     def __len__(self) -> int:
@@ -222,7 +222,7 @@ def check_length(characters: int, maximum: int, subject: str) -> None:
 
 
 def check(parameters: Parameters, prefix: str = "") -> None:
-    """Raise InvalidValue for the first parameter that SQLite cannot store."""
+    """Raise RejectedValue for the first parameter that SQLite cannot store."""
     if not parameters:
         return
     if len(parameters) > MAX_PARAMETERS:
@@ -271,7 +271,7 @@ the length."""
 
 
 def _check_value_count(body: bytes) -> None:
-    """Raise InvalidValue if decoding a body would create too many objects.
+    """Raise RejectedValue if decoding a body would create too many objects.
 
     A decoder holds the GIL, and can turn each byte into an object. A msgspec type can't limit the
     number of objects, because msgspec has no type that accepts both text and bytes but no arrays.

@@ -15,7 +15,7 @@ from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
 from raftsql.replica.database import MemberStatus, WriteLockHolder
-from raftsql.replica.write_queue.transactions import Hold, LockMode
+from raftsql.replica.write_queue.scheduled_transaction import Hold, LockMode
 from raftsql_common.stored_types import Settings
 from raftsql_proto import admin_pb2
 from raftsql_shell.messages import to_dict

@@ -108,7 +108,7 @@ CONSTANTS = {
     "Age of a replayed": f"{CLAIMS}.MAX_CLOCK_AGE_MS",
     "Size of a concurrent transaction": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
     "Duration of a statement in a concurrent": (
-        "raftsql.replica.write_queue.transactions.MAX_REPLAYABLE_MS"
+        "raftsql.replica.write_queue.scheduled_transaction.MAX_REDONE_REQUEST_MS"
     ),
     "Length of an `INSERT`": "raftsql.engine.writes.reservations.MAX_REWRITTEN_CHARACTERS",
     "Reserved ids per request": "raftsql.engine.writes.reservations.MAX_REWRITTEN_ROWS",

@@ -18,7 +18,7 @@ from raftsql_common.stored_types import (
     Work,
     WriteSessionOpened,
 )
-from raftsql_driver.failover.retries import ClusterView
+from raftsql_driver.failover.retries import KnownClusterState
 from raftsql_driver.failover.session import Routes
 from raftsql_driver.network.transport import ThreadTicket
 from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
@@ -39,7 +39,7 @@ class Script:
 
     def __init__(self, *nodes: str, leader: str = "") -> None:
         self.clock = Clock()
-        self.state = ClusterView(Routes(nodes or ("a:1", "b:2", "c:3")), self.clock)
+        self.state = KnownClusterState(Routes(nodes or ("a:1", "b:2", "c:3")), self.clock)
         self.state.session.random_bits = lambda _: 0  # Without tags, sequences are 1, 2, 3.
         self.state.routes.leader = leader
         self.requests: list[Request] = []

@@ -24,7 +24,7 @@ from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.queries.reader import ConnectionCounters, RowPage
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
-from raftsql.engine.writes.uncommitted import Executed
+from raftsql.engine.writes.uncommitted import ExecutedCommand
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
@@ -167,7 +167,7 @@ def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
     assert isinstance(reached, Failed), "a savepoint has outlived its COMMIT"
     results = [run(transaction, Statement(sql, _values(sql))) for sql in texts]
     command = transaction.commit(request(settings=ANN), clock_ms=CLOCK_MS)
-    if isinstance(command, Executed):
+    if isinstance(command, ExecutedCommand):
         entries.append(harness.log.entry(EntryKind.COMMAND, command.payload))
     else:
         results.append(command)

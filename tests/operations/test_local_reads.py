@@ -129,7 +129,7 @@ def test_idle_result_on_the_node_does_not_pause_local_reads(cluster):
         result.close()
 
 
-def test_node_evicts_stuck_reader(cluster):
+def test_node_evicts_blocking_reader(cluster):
     node = cluster.bootstrap(*LOCAL_READS)
     started, released = threading.Event(), threading.Event()
     with connect(node) as reader, connect(node) as writer, ThreadPoolExecutor() as threads:

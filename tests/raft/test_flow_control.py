@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.raft.flow_control import (
-    BATCH_MS,
+    APPLY_BATCH_MS,
     MAX_DELAY_MS,
     MAX_SLOWDOWN,
     TARGET_BACKLOG_MS,
@@ -151,7 +151,7 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
             now = throttle.retry_at
             throttle.record_delay(now)
             assert throttle.admits(now, pace, index)
-    assert now == 5_000 + 100 * 10 - BATCH_MS
+    assert now == 5_000 + 100 * 10 - APPLY_BATCH_MS
     assert throttle.delayed_ms == {2: now - 5_000}
     assert throttle.delays_for(now) == 2
     assert throttle.delays_for(now + 2 * MAX_DELAY_MS) == NO_NODE

@@ -14,8 +14,8 @@ LONG_MS = 8_000
 
 def with_stuck_followers() -> Cluster:
     cluster = leading(1, 2, 3)
-    cluster[2].report_condition(Impairment.STUCK)
-    cluster[3].report_condition(Impairment.STUCK)
+    cluster[2].report_impairment(Impairment.STUCK)
+    cluster[3].report_impairment(Impairment.STUCK)
     cluster.advance(200, stabilize=True)
     return cluster
 
@@ -56,15 +56,15 @@ def test_healthy_node_with_a_shorter_log_becomes_the_leader() -> None:
 
 def test_stuck_leader_transfers_leadership_to_a_healthy_voter() -> None:
     cluster = leading(1, 2, 3)
-    cluster[1].report_condition(Impairment.STUCK)
-    cluster[2].report_condition(Impairment.STUCK)
+    cluster[1].report_impairment(Impairment.STUCK)
+    cluster[2].report_impairment(Impairment.STUCK)
     cluster.advance(LONG_MS, stabilize=True)
     assert cluster.leader == 3
 
 
 def test_transfer_ends_when_its_target_gets_stuck() -> None:
     cluster = leading(1, 2, 3)
-    cluster[2].report_condition(Impairment.STUCK)
+    cluster[2].report_impairment(Impairment.STUCK)
     cluster.do(1, lambda raft: raft.transfer_leadership(2))
     cluster.advance(200, stabilize=True)
     assert (cluster.leader, cluster[1].status().transferring_to) == (1, 0)

@@ -13,7 +13,7 @@ import pytest
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Read
-from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
+from raftsql.replica.write_queue.scheduled_transaction import LockMode, TransactionRequest
 from raftsql.sql.commands import CommandKind, ExecuteMany, encode
 from raftsql_common.stored_types import Done, ErrorCode, Many, Settings, Statement, decode_result
 from tests.support.replica_harness import RecordingReply

@@ -82,10 +82,10 @@ def test_waits_until_preferred_node_has_applied_the_log() -> None:
 )
 def test_stopping_or_full_node_does_not_take_over(impairment: Impairment, space: FreeSpace) -> None:
     subject = Subject()
-    subject.cluster[3].report_condition(impairment, space=space)
+    subject.cluster[3].report_impairment(impairment, space=space)
     subject.cluster.advance(200, stabilize=True)
     assert subject.leader_after(5000, lambda: subject.preferred.offer(3)) == 1
-    subject.cluster[3].report_condition(Impairment.NONE)
+    subject.cluster[3].report_impairment(Impairment.NONE)
     assert subject.leader_after(1000) == 3
 
 

@@ -152,7 +152,7 @@ class Simulation(World):
 
     def unlock(self) -> None:
         leader = self.leader
-        leader.run(leader.database.group._replica.scheduler.abort_open_transaction, "unlock")
+        leader.run(leader.database.group._replica.scheduler.revoke_lock_holder, "unlock")
         leader.run(leader.database.flush)
 
     def reset_connection(self) -> None:

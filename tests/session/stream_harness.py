@@ -55,7 +55,7 @@ class FakeReplicaLoop:
         self.timeout_policy = TimeoutPolicy()
         self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
-        self.disk_space = DiskSpace(path, self.node, self.replica.condition)
+        self.disk_space = DiskSpace(path, self.node, self.replica.limitations)
         self.disk_space.refresh(free_page_bytes=0)
 
     def __getattr__(self, name: str) -> Any:

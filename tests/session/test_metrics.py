@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.write_queue.transactions import TransactionRequest
+from raftsql.replica.write_queue.scheduled_transaction import TransactionRequest
 from raftsql.session import metrics
 from raftsql.session.metrics import (
     RequestKind,

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from tests.simulator.cluster import Cluster
 
 
-COMMIT_BATCH_MS = 20
+COMMIT_GROUP_MS = 20
 """The delay in milliseconds for batching commits.
 
 The delay applies only if the `lazy` setting is on, and only to batches with an odd number of
@@ -383,7 +383,7 @@ class Process:
             size = self.settings.max_batch_size
             batch, requests = requests[:size], requests[size:]
             if self.settings.lazy:
-                node.batch_for(COMMIT_BATCH_MS * (len(batch) % 2))
+                node.batch_for(COMMIT_GROUP_MS * (len(batch) % 2))
             try:
                 proposed = node.propose([waiter.payload() for waiter in batch])
             except ProposalDropped as error:

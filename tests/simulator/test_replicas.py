@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from raftsql.replica.write_queue.lock import Purpose
-from raftsql.replica.write_queue.transactions import ScheduledTransaction
+from raftsql.replica.write_queue.scheduled_transaction import ScheduledTransaction
 from tests.simulator.replicas.injected_bugs import (
     BUGS,
     DEFAULT_SEED,

@@ -24,7 +24,7 @@ from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
 from raftsql.engine.writes.inline import InlinePath, slow_path_reason
-from raftsql.engine.writes.uncommitted import Executed
+from raftsql.engine.writes.uncommitted import ExecutedCommand
 from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
@@ -79,7 +79,7 @@ def inline_path(machine: StateMachine, settings: int = Settings.FOREIGN_KEYS) ->
 
 def execute_inline(
     machine: StateMachine, write: Write, *, clock_ms: int = CLOCK_MS, seed: int = 1
-) -> Executed | None:
+) -> ExecutedCommand | None:
     """Execute an autocommit write on the inline path. Return None if it needs the writer thread."""
     with suppress(NeedsWriterThread), machine.guard:
         inline = inline_path(machine, write.settings)
@@ -188,7 +188,7 @@ class Log:
         clock_ms = self._pinned(header)["clock_ms"]
         write = request(settings=transaction.settings, **header)
         command = transaction.commit(write, clock_ms=clock_ms)
-        assert isinstance(command, Executed), command
+        assert isinstance(command, ExecutedCommand), command
         return self.entry(EntryKind.COMMAND, command.payload)
 
     def sql(self, sql: str, parameters: Parameters = None, **header: Any) -> Entry:

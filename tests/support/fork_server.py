@@ -288,7 +288,9 @@ def serve(requests: socket.socket, listener: socket.socket) -> None:
     # Few tests need a read worker, and preparing for one costs each node 0.3 s of CPU time.
     import_module("raftsql.replica.database").Database.prepare_workers = lambda self: None
     # On a busy machine, any request can be so slow that a concurrent transaction keeps the lock.
-    vars(import_module("raftsql.replica.write_queue.transactions"))["MAX_REPLAYABLE_MS"] = 60_000
+    vars(import_module("raftsql.replica.write_queue.scheduled_transaction"))[
+        "MAX_REDONE_REQUEST_MS"
+    ] = 60_000
     gc.freeze()  # Otherwise each process spends 0.2 s scanning the imported objects at exit.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap the intermediate processes automatically.
     while True:

@@ -27,7 +27,7 @@ from raftsql_driver.functions.callbacks import (
     has_time_zone_modifier,
     rejection,
 )
-from raftsql_driver.in_process.requirement import require_apsw
+from raftsql_driver.in_process.apsw_check import require_apsw
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.sql.statements import StatementTraits, statement_traits

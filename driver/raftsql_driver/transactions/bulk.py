@@ -22,7 +22,7 @@ from raftsql_driver.errors import (
     TransactionLost,
     raise_if_time_limit,
 )
-from raftsql_driver.failover.retries import ClusterView, StatementResult, write
+from raftsql_driver.failover.retries import KnownClusterState, StatementResult, write
 from raftsql_driver.sql.conversion import Chunk
 from raftsql_driver.steps import Pause, Steps
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
@@ -68,7 +68,7 @@ class SpooledChunks:
 
 
 def write_all(
-    state: ClusterView,
+    state: KnownClusterState,
     chunks: SpooledChunks,
     make_run: Callable[[bytes], Run],
     next_deadline: Callable[[], float],
@@ -91,7 +91,7 @@ def write_all(
 
 
 def _write_in_transaction(
-    state: ClusterView,
+    state: KnownClusterState,
     chunks: Iterable[Chunk],
     make_run: Callable[[bytes], Run],
     next_deadline: Callable[[], float],

@@ -68,8 +68,8 @@ class TransactionRetries:
         lost = [each for each in (error, error.__cause__) if isinstance(each, TransactionLost)]
         self.has_conflicted |= not lost
         for each in lost:
-            if each._lost is not None:
-                self._lost_leaders.add(each._lost)
+            if each._lost_response is not None:
+                self._lost_leaders.add(each._lost_response)
         if self._lost_leaders.max_term:
             if isinstance(error, TransactionLost):
                 raise suspected_of_crash() from error

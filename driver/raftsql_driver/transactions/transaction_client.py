@@ -46,7 +46,7 @@ from raftsql_driver.errors import (
 )
 from raftsql_driver.failover.retries import (
     MAX_PAUSE_S,
-    ClusterView,
+    KnownClusterState,
     LostLeaders,
     Retries,
     StatementResult,
@@ -130,8 +130,8 @@ class _Replays:
     def next_obstacle(self, loss: TransactionLost) -> str:
         """Count an attempt, and return the reason why it must not be made, or an empty string."""
         self.count += 1
-        if loss._lost is not None:
-            self.lost_leaders.add(loss._lost)
+        if loss._lost_response is not None:
+            self.lost_leaders.add(loss._lost_response)
         if self.lost_leaders.max_term:
             return "one of its statements may have crashed the leader"
         return f"it was lost {self.count} times" if self.count > MAX_REPLAYS else ""
@@ -175,7 +175,7 @@ class TransactionAttempt:
 class TransactionClient:
     """A connection's transaction, which the leader opens on receiving the first statement."""
 
-    state: ClusterView
+    state: KnownClusterState
     begin: Begin
     attempt: TransactionAttempt = field(default_factory=TransactionAttempt)
     reads_only: bool = True
@@ -270,7 +270,7 @@ class TransactionClient:
                     raise
                 loss = error
             if type(outcome) is Lost and outcome.sent:  # `loss` may belong to an earlier request.
-                loss._lost = outcome
+                loss._lost_response = outcome
             replays = replays or _Replays()
             yield from self._replay(loss, replays, request.deadline)
             request = self.make_request(request.frame, request.deadline)
@@ -570,7 +570,7 @@ class TransactionClient:
                 return int(result.index)
             if error := write_error(retries, session, payload, result.index):
                 if type(error) is TransactionLost:  # The log says that COMMIT was not applied.
-                    error._lost = retries.first_loss
+                    error._lost_response = retries.first_loss
                     self.lose(error, may_be_failover=True)
                 else:
                     self.transcript.discard("an earlier COMMIT had failed")
@@ -814,7 +814,7 @@ def _error_of(outcome: Any) -> Error:
         if outcome.timed_out:
             return TimedOut("timed out waiting for a response; the transaction was rolled back")
         error = _rolled_back(outcome.reason)
-        error._lost = outcome
+        error._lost_response = outcome
         return error
     if outcome.error_code in TRANSIENT:
         return _rolled_back(outcome.message or ErrorCode(outcome.error_code).name)

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.writes.inline import InlinePath
-from raftsql.engine.writes.uncommitted import Executed, WriteRequest
+from raftsql.engine.writes.uncommitted import ExecutedCommand, WriteRequest
 from raftsql.sql.commands import ExecuteMany
 from raftsql_common.stored_types import Done, Failed, Settings, Statement
 
@@ -42,7 +42,7 @@ class EngineTransaction(Protocol):
 
     def commit_inline(
         self, inline: InlinePath, request: WriteRequest, clock_ms: int
-    ) -> Executed | Failed:
+    ) -> ExecutedCommand | Failed:
         """Like `commit`, for a transaction whose statements have all run inline."""
 
     def execute(
@@ -56,7 +56,9 @@ class EngineTransaction(Protocol):
     def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
         """End a request on the slow path, and set `keeps_lock` if necessary or requested."""
 
-    def commit(self, request: WriteRequest, *, clock_ms: int, check: Check) -> Executed | Failed:
+    def commit(
+        self, request: WriteRequest, *, clock_ms: int, check: Check
+    ) -> ExecutedCommand | Failed:
         """Validate the transaction, and return the command that the caller must propose."""
 
     def roll_back(self) -> None:

@@ -153,7 +153,7 @@ class Proposals:
         return rows
 
     def _unlock(self, reason: str) -> None:
-        self._replica.scheduler.abort_open_transaction(reason)
+        self._replica.scheduler.revoke_lock_holder(reason)
         self._wake()
 
     def _deadline_ms(self, seconds: float) -> int:

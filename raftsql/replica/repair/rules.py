@@ -138,7 +138,7 @@ class Repair:
     def rejects_snapshots(self) -> bool:
         """Whether a snapshot from the leader could overwrite the only correct copy of the data."""
         # Staged chunks count: the write that they belong to may not be in this node's log.
-        has_failed = self._replica.io.machine.received.index < self._record.failed
+        has_failed = self._replica.io.machine.last_processed.index < self._record.failed
         return has_failed and not self._has_source
 
     @property

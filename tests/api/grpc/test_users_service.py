@@ -19,7 +19,7 @@ from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.net.calls import CHANGE_USER, GrpcCall
 from raftsql.net.listener import AcceptedConnection
 from raftsql.replica.interface.proposals import FutureReply
-from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
+from raftsql.replica.write_queue.scheduled_transaction import LockMode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
 from raftsql.sql.commands import CommandKind, encode, of_user
 from raftsql.util.clock import until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.replica.write_queue.transactions import ScheduledTransaction
+from raftsql.replica.write_queue.scheduled_transaction import ScheduledTransaction
 from raftsql_driver.transactions import transaction_client, transcript
 
 

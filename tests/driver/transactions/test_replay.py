@@ -338,7 +338,7 @@ def test_stays_within_the_timeout(world: World) -> None:
 def test_decision_of_the_leader_is_final(world: World) -> None:
     connection = begun(world, "IMMEDIATE", INCREMENT)
     scheduler = world.leader.database.group._replica.scheduler
-    world.leader.run(scheduler.abort_open_transaction, "unlock")
+    world.leader.run(scheduler.revoke_lock_holder, "unlock")
     world.transfer()
     world.wait(100)
     with pytest.raises(TransactionLost, match="unlock"):
@@ -349,7 +349,7 @@ def test_decision_of_the_leader_is_final(world: World) -> None:
 def test_decision_is_final_although_the_client_has_missed_it(world: World, decision: str) -> None:
     first = begun(world, "IMMEDIATE", INCREMENT, idle_transaction_timeout=0.1)
     if decision == "unlock":
-        world.leader.run(world.leader.database.group._replica.scheduler.abort_open_transaction, "")
+        world.leader.run(world.leader.database.group._replica.scheduler.revoke_lock_holder, "")
     second = begun(world, "IMMEDIATE", INCREMENT)
     world.crash()
     with pytest.raises(TransactionLost, match="another writer"):

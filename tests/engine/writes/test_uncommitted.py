@@ -18,7 +18,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.engine.statements.interrupt import ABANDONED
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
-from raftsql.engine.writes.uncommitted import Executed
+from raftsql.engine.writes.uncommitted import ExecutedCommand
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql.commands import CommandKind, decode_write
 from raftsql_common.stored_types import Done, Failed, Many, Settings, Statement, decode_result
@@ -75,7 +75,7 @@ class Cluster:
     def propose(self, **header: Any) -> Failed | None:
         assert self.open is not None
         command = self.open.commit(request(**header), clock_ms=self.log.clock_ms)
-        if not isinstance(command, Executed):
+        if not isinstance(command, ExecutedCommand):
             return command
         self.log.entry(EntryKind.COMMAND, command.payload)
         self.open = None

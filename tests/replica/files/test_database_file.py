@@ -11,7 +11,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.files import database_file
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
+from raftsql.replica.write_queue.scheduled_transaction import LockMode, TransactionRequest
 from raftsql.sql.commands import CommandKind
 from raftsql_common.stored_types import Done, Settings, Statement
 from tests.support.running_replica import FutureResponder, running

@@ -9,7 +9,7 @@ import pytest
 from raftsql.raft.fitness import DiskMonitor, OwnWork
 from raftsql.replica.files import own_work
 from raftsql.replica.files.own_work import OwnWorkMeter
-from raftsql.replica.write_queue.transactions import LockMode, TransactionRequest
+from raftsql.replica.write_queue.scheduled_transaction import LockMode, TransactionRequest
 from raftsql_common import platform
 from raftsql_common.stored_types import Settings, Statement
 from tests.support.running_replica import FutureResponder, running

@@ -268,7 +268,7 @@ def test_spread_read_stops_waiting_for_lagging_follower(
 
 def test_follower_that_cannot_serve_rejects_spread_read(leader: ReplicaHarness) -> None:
     harness = follower(leader)
-    harness.replica.node.report_condition(Impairment.VACUUM)
+    harness.replica.node.report_impairment(Impairment.VACUUM)
     reply = harness.read(COUNT, Consistency.STALE, wait_deadline_ms=harness.now + 100)
     assert reply.error_code is ErrorCode.OVERLOADED
 

@@ -49,7 +49,7 @@ class Subject:
             self.commit(CommandKind.EXPIRE_SESSIONS, 0)
         self.machine = self.replica.io.machine = SimpleNamespace(
             applied=Position(9, 1),
-            received=Position(9, 1),
+            last_processed=Position(9, 1),
             kept_index=0,
             access=NO_USERS,
             discarded=[],
@@ -123,7 +123,9 @@ def test_restarted_node_rejects_snapshots_until_it_has_applied_the_entry() -> No
     restarted = Subject(record=Subject().get_stuck().record)
     restarted.node.commit.assert_called_once_with(12)
     assert restarted.repair.rejects_snapshots
-    restarted.machine.received = Position(12, 1)  # The last entries are chunks of a large write.
+    restarted.machine.last_processed = Position(
+        12, 1
+    )  # The last entries are chunks of a large write.
     assert not restarted.repair.rejects_snapshots
 
 

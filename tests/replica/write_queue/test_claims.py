@@ -23,7 +23,7 @@ from raftsql.replica.write_queue.claims import (
     RESERVATION_MS,
     is_superseded,
 )
-from raftsql.replica.write_queue.transactions import LockMode
+from raftsql.replica.write_queue.scheduled_transaction import LockMode
 from raftsql.sql.commands import CommandKind, encode
 from raftsql_common.request_options import Claim
 from raftsql_common.stored_types import ErrorCode, Settings

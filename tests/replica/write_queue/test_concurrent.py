@@ -14,10 +14,14 @@ from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES
 from raftsql.engine.writes.inline import InlinePath
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.replica.requests import Write
+from raftsql.replica.write_queue.scheduled_transaction import (
+    MAX_REDONE_REQUEST_MS,
+    LockMode,
+    TransactionRequest,
+)
 from raftsql.replica.write_queue.scheduler import (
     UNCONTENDED_IDLE_MS,
 )
-from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, LockMode, TransactionRequest
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import CommandKind, ExecuteMany, encode, of_user
 from raftsql_common.stored_types import ErrorCode, Many, Settings, Statement, Work
@@ -381,7 +385,7 @@ def make_statements_slow(node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) 
     execute = Statements.run_in_transaction
 
     def slow(self: Statements, statement: Any, *arguments: Any) -> Any:
-        node.io.now += MAX_REPLAYABLE_MS + 1
+        node.io.now += MAX_REDONE_REQUEST_MS + 1
         return execute(self, statement, *arguments)
 
     monkeypatch.setattr(Statements, "run_in_transaction", slow)

@@ -15,7 +15,7 @@ from raftsql.engine.statements import runner
 from raftsql.engine.writes.uncommitted import MAX_REDONE_SECONDS
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.transactions import (
+from raftsql.replica.write_queue.scheduled_transaction import (
     LockMode,
     ScheduledTransaction,
     TransactionRequest,

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from raftsql.engine.queries.reader import RowPage
 from raftsql.engine.transactions.concurrent import SCHEMA_CHANGED
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.write_queue.transactions import (
+from raftsql.replica.write_queue.scheduled_transaction import (
     PING_TIMEOUT_MS,
     LockMode,
     ScheduledTransaction,

@@ -21,7 +21,7 @@ from raftsql.engine.transactions.read_set import ReadSet
 from raftsql.engine.writes.log_replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
 from raftsql.engine.writes.sessions import WriteSessions
-from raftsql.engine.writes.uncommitted import Executed, UncommittedWork
+from raftsql.engine.writes.uncommitted import ExecutedCommand, UncommittedWork
 from raftsql.raft import leader
 from raftsql.raft.flow_control import ApplyMeter, Pace
 from raftsql.raft.leader import Leader
@@ -145,7 +145,7 @@ def _does_nothing(*_: object, **__: object) -> None:
 
 def _forgets_failures(
     self: UncommittedWork, write: Write, body: WriteBody, *rest: Any, **options: Any
-) -> Executed:
+) -> ExecutedCommand:
     is_failure = not body.requests and isinstance(decode_result(body.result), Failed)
     return _append(self, replace(write, session=0) if is_failure else write, body, *rest, **options)
 

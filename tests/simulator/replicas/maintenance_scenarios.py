@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftsql.raft.messages import NO_NODE
 from raftsql.replica.handover import GRACE_MS, MAX_DRAIN_MS, HandoverPhase
 from raftsql.replica.requests import Write
-from raftsql.replica.write_queue.transactions import (
+from raftsql.replica.write_queue.scheduled_transaction import (
     LockMode,
     ScheduledTransaction,
     TransactionRequest,

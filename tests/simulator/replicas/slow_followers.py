@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftsql.raft.flow_control import BATCH_MS
+from raftsql.raft.flow_control import APPLY_BATCH_MS
 from raftsql.raft.messages import Entry
 from tests.simulator.network import SlowLink
 from tests.simulator.replicas.clients import Client, Script
@@ -63,7 +63,7 @@ class SlowFollowers:
     def next_batch(self, process: Process, entries: Sequence[Entry]) -> tuple[int, int]:
         """Return how many of `entries` a node applies before its time is up, and their duration."""
         replay_us = count = 0
-        while count < len(entries) and (process.leads or replay_us <= BATCH_MS * MS):
+        while count < len(entries) and (process.leads or replay_us <= APPLY_BATCH_MS * MS):
             if not (process.leads and entries[count].term == process.term):
                 replay_us += round(self._mean_us[process.id] * self._rng.uniform(0.7, 1.3))
             count += 1
@@ -109,7 +109,7 @@ class SlowFollowers:
                 index, delayed_ms = self._commit_index(), self._delayed_ms()
         if self._delayed_ms() > delayed_ms:
             assert mean_us, "flow control: writes are delayed, although a follower is fast"
-            entry_us = mean_us * (1 + self._fixed_us / max(mean_us, BATCH_MS * MS))
+            entry_us = mean_us * (1 + self._fixed_us / max(mean_us, APPLY_BATCH_MS * MS))
             share = (self._commit_index() - index) * entry_us / (STEADY_MS * MS)
             assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
             sim.throttled = True

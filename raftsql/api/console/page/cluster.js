@@ -13,7 +13,7 @@ import {
 /** Minimum time that a transaction must hold the write lock before it is shown. */
 const MIN_HELD_SECONDS = 1;
 
-export class ClusterView {
+export class KnownClusterState {
   /** @param {import('./api.js').Live} live @param {import('./main.js').Me} me */
   constructor(live, me) {
     this.name = 'cluster';

@@ -2,7 +2,7 @@
 /** The application shell: login, routing between views, keyboard shortcuts and the command palette. */
 
 import { ConnectionLost, consolePath, DATABASE, events, Live, message, ApiError, request, sleep } from './api.js';
-import { ClusterView } from './cluster.js';
+import { KnownClusterState } from './cluster.js';
 import { clock, closeButtons, fill, h, icon, saveSetting, loadSetting, setText, showDialog } from './dom.js';
 import { setKeywords } from './editor.js';
 import { SchemaView } from './schema.js';
@@ -39,7 +39,7 @@ async function start() {
     sql.open(text);
   });
   sql = new SqlView(me, schema.catalog);
-  views = [new ClusterView(live, me), sql, schema, new StatementsView()];
+  views = [new KnownClusterState(live, me), sql, schema, new StatementsView()];
   fill(document.getElementById('views') ?? main, views.map(({ name, title }) =>
     h('a', { href: `#${name}`, 'data-view': name }, title)));
   for (const { element } of views) element.hidden = true;

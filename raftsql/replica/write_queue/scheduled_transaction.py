@@ -47,7 +47,7 @@ from raftsql.engine.transactions.interface import EngineTransaction, execute_scr
 from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction, conflict
 from raftsql.engine.writes.inline import InlinePath
-from raftsql.engine.writes.uncommitted import Executed
+from raftsql.engine.writes.uncommitted import ExecutedCommand
 from raftsql.raft.interface import LogView, NodeView
 from raftsql.raft.messages import Entry
 from raftsql.replica.requests import (
@@ -85,7 +85,7 @@ If there are more entries, all of the transaction's reads are repeated instead.
 MAX_INSPECTED_BYTES = 1 << 20
 """Maximum total size of the entries to inspect, in bytes. See `MAX_INSPECTED_ENTRIES`."""
 
-MAX_REPLAYABLE_MS = 100
+MAX_REDONE_REQUEST_MS = 100
 """Maximum duration of a request that a concurrent transaction may have to replay.
 
 After a slower request, the transaction keeps the write lock, so that the work is not repeated.
@@ -204,7 +204,7 @@ class TransactionContext(Struct, frozen=True):
 
 
 class ScheduledTransaction:
-    """The server-side state of a client's interactive transaction."""
+    """Queues a transaction's requests, takes the write lock, and runs an `EngineTransaction`."""
 
     def __init__(
         self,
@@ -226,7 +226,9 @@ class ScheduledTransaction:
         self._on_end = on_end
         self.settings = settings
         self.mode = mode
-        self.purpose = Purpose.REQUEST if mode is LockMode.CONCURRENT else Purpose.TRANSACTION
+        self.purpose = (
+            Purpose.CONCURRENT_REQUEST if mode is LockMode.CONCURRENT else Purpose.TRANSACTION
+        )
         self.hold = Hold()
         """The statistics of the current or most recent hold of the write lock."""
         self._previous_claim = previous_claim
@@ -245,7 +247,7 @@ class ScheduledTransaction:
         self.state = TransactionState.READING
         self.has_responded = False
         """Whether the client has received a result, which rules out a transparent retry."""
-        self._open: EngineTransaction | None = None
+        self._engine_transaction: EngineTransaction | None = None
         self._earlier_reads: tuple[ViewReads, int] | None = None
         """The earlier reads of a concurrent transaction, and the log index of their read view."""
         self._view: TransactionReadView | None = None
@@ -315,7 +317,9 @@ class ScheduledTransaction:
         """Run a trial inline if no other writer is in the way. Return whether it ran."""
         if len(self._requests) > 1 or self._lock.holder is not None or self._lock.is_closed:
             return False
-        if self._lock.last_claim is not None:  # A trial could take a replayed transaction's rowids.
+        if (
+            self._lock.claim_floor is not None
+        ):  # A trial could take a replayed transaction's rowids.
             return False
         if not (self._proposer.term and self._commits.admits(self.settings)):
             return False
@@ -397,7 +401,7 @@ class ScheduledTransaction:
         if self._commit is not None:
             self._commit.reply.rejected(error_code, reason)
             self._commit = None
-        if self._open is not None or self._lock.holder is self:
+        if self._engine_transaction is not None or self._lock.holder is self:
             self._io.submit_to_writer(
                 self._roll_back, short=self._io.machine.uncommitted.fits_event_loop
             )
@@ -410,8 +414,8 @@ class ScheduledTransaction:
         self._on_end(self)
 
     def _roll_back(self) -> None:
-        if self._open is not None:
-            self._open.roll_back()
+        if self._engine_transaction is not None:
+            self._engine_transaction.roll_back()
 
     def _advance(self) -> None:
         """Take the next steps that the state allows."""
@@ -440,7 +444,7 @@ class ScheduledTransaction:
     def _releases_lock(self) -> bool:
         """Whether the transaction is concurrent and still releases the write lock between
         requests."""
-        return self._open is not None and not self._open.keeps_lock
+        return self._engine_transaction is not None and not self._engine_transaction.keeps_lock
 
     def _run_inline(
         self,
@@ -537,7 +541,7 @@ class ScheduledTransaction:
     def _check_claim(self, claim: Claim) -> bool:
         """Return whether the leader can honor a claim. If not, end the transaction."""
         node = self._node
-        last = self._lock.last_claim
+        last = self._lock.claim_floor
         if claim.term > node.term or node.transferring_to:
             self.end(ErrorCode.NOT_LEADER, TRANSFERRING)
         elif claim.term == node.term:
@@ -567,10 +571,10 @@ class ScheduledTransaction:
         self.state = TransactionState.IDLE
         if self._previous_claim is not None and not self._check_claim(self._previous_claim):
             return
-        self._lock.last_claim = self._previous_claim  # An ordinary transaction ends all claims.
+        self._lock.claim_floor = self._previous_claim  # A writer without a claim ends all claims.
         if self.mode is not LockMode.CONCURRENT:
             self._begin_ordinary()
-        elif self._open is None:
+        elif self._engine_transaction is None:
             self._begin_concurrent()
         self._advance()
 
@@ -582,7 +586,9 @@ class ScheduledTransaction:
         self._finish_reading()
         uncommitted = self._io.machine.uncommitted
         stats = self._context.concurrency
-        self._open = ConcurrentTransaction(uncommitted, self.settings, self.counters, reads, stats)
+        self._engine_transaction = ConcurrentTransaction(
+            uncommitted, self.settings, self.counters, reads, stats
+        )
 
     def _update_earlier_reads(self) -> None:
         """Tell a concurrent transaction which entries have followed its read view."""
@@ -605,10 +611,12 @@ class ScheduledTransaction:
         clock_ms = self._proposer.next_clock()
 
         def begin_inline(inline: InlinePath) -> OrdinaryTransaction | Failed:
-            open_ = self._begin()
+            opened = self._begin()
             seed = self._io.seed()
-            changed = open_.find_changed_read_inline(inline, view.read_set, entries, clock_ms, seed)
-            return open_ if changed is None else conflict(changed.sql)
+            changed = opened.find_changed_read_inline(
+                inline, view.read_set, entries, clock_ms, seed
+            )
+            return opened if changed is None else conflict(changed.sql)
 
         try:
             self._run_inline(request, begin_inline, self._opened)
@@ -617,11 +625,13 @@ class ScheduledTransaction:
             self._submit(TransactionState.OPENING, job, self._opened)
 
     def _begin(self) -> OrdinaryTransaction:
-        if not isinstance(self._open, OrdinaryTransaction):  # The inline path may have begun it.
-            self._open = self._io.machine.begin_transaction(
+        if not isinstance(
+            self._engine_transaction, OrdinaryTransaction
+        ):  # The inline path may have begun it.
+            self._engine_transaction = self._io.machine.begin_transaction(
                 self.settings, self.counters, has_claim=self._previous_claim is not None
             )
-        return self._open
+        return self._engine_transaction
 
     def _begin_after_reads(
         self,
@@ -631,15 +641,15 @@ class ScheduledTransaction:
         clock_ms: int,
     ) -> OrdinaryTransaction | Failed:
         """Begin the transaction, and repeat its reads under the limits of its first write."""
-        open_ = self._begin()
+        opened = self._begin()
         check = self._check_for(request)
-        changed = open_.find_changed_read(
+        changed = opened.find_changed_read(
             view.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
         )
         if interrupted := check():
-            open_.roll_back()
+            opened.roll_back()
             return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
-        return open_ if changed is None else conflict(changed.sql)
+        return opened if changed is None else conflict(changed.sql)
 
     def _opened(self, outcome: OrdinaryTransaction | Failed) -> None:
         if isinstance(outcome, Failed):
@@ -649,7 +659,7 @@ class ScheduledTransaction:
     # Executing requests.
 
     def _start(self, request: TransactionRequest) -> None:
-        assert self._open is not None, "the transaction must hold the write lock"
+        assert self._engine_transaction is not None, "the transaction must hold the write lock"
         if not request.statements and not self._releases_lock:
             # The request only asks for the write lock, which the transaction already keeps.
             self._executed(Done(0, 0))
@@ -659,13 +669,13 @@ class ScheduledTransaction:
         if self._commits:
             self._await_apply()
             return
-        job = partial(self._execute, self._open, request, self._clock_for(request))
+        job = partial(self._execute, self._engine_transaction, request, self._clock_for(request))
         self._submit(TransactionState.EXECUTING, job, self._executed)
 
     def _start_inline(self, request: TransactionRequest) -> bool:
         """Try to run the first request on the inline path, and return whether that succeeded."""
-        open_ = self._open
-        assert open_ is not None, "the transaction has begun"
+        opened = self._engine_transaction
+        assert opened is not None, "the transaction has begun"
         if request.slow_path_reason:
             return False
         statements = request.statements
@@ -680,7 +690,7 @@ class ScheduledTransaction:
         else:
             clock_ms = self._clock_for(request)
             seed = self._io.seed()
-            job = partial(open_.execute_inline, statement=statement, clock_ms=clock_ms, seed=seed)
+            job = partial(opened.execute_inline, statement=statement, clock_ms=clock_ms, seed=seed)
             try:
                 self._run_inline(request, job, self._executed)
             except NeedsWriterThread as error:
@@ -708,7 +718,11 @@ class ScheduledTransaction:
 
     def _watch_disk(self) -> DiskCheck:
         # The earlier writes of a transaction that releases the lock no longer take up space.
-        if self._check_disk is None or self._open is None or not self._open.keeps_lock:
+        if (
+            self._check_disk is None
+            or self._engine_transaction is None
+            or not self._engine_transaction.keeps_lock
+        ):
             self._check_disk = self._io.watch_disk()
         return self._check_disk
 
@@ -719,21 +733,21 @@ class ScheduledTransaction:
         return check
 
     def _execute(
-        self, open_: EngineTransaction, request: TransactionRequest, clock_ms: int
+        self, opened: EngineTransaction, request: TransactionRequest, clock_ms: int
     ) -> Done | Failed:
         check = self._check_for(request)
         seed = self._io.seed
         statements = request.statements
         settings = self.settings if request.settings is None else request.settings
-        if statements and (failed := open_.change_settings(settings, check)):
+        if statements and (failed := opened.change_settings(settings, check)):
             return failed
         result: Done | Failed = Done(0, 0)
         if len(statements) == 1:
-            result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
+            result = opened.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
         elif statements:
-            result = execute_script(open_, statements, clock_ms, seed, check)
-        is_slow = self._io.now_ms() - request.started_ms > MAX_REPLAYABLE_MS
-        return open_.end_request(check, keep_lock=is_slow or not statements) or result
+            result = execute_script(opened, statements, clock_ms, seed, check)
+        is_slow = self._io.now_ms() - request.started_ms > MAX_REDONE_REQUEST_MS
+        return opened.end_request(check, keep_lock=is_slow or not statements) or result
 
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):
@@ -743,8 +757,8 @@ class ScheduledTransaction:
         self.has_responded = True
         if self.claim is None and self._lock.holder is self and not self._releases_lock:
             self.claim = Claim(self._proposer.term, self._node.log.last.index)
-        if self._open is not None:
-            self.clock_ms = self._open.clock_ms
+        if self._engine_transaction is not None:
+            self.clock_ms = self._engine_transaction.clock_ms
         if result is ABANDONED:
             self._abandon(request, "the statement finished")
         elif isinstance(result, LargeResult):
@@ -771,34 +785,36 @@ class ScheduledTransaction:
         return not self.has_ended
 
     def _start_commit(self, write: Write) -> None:
-        assert self._open is not None, "the transaction must hold the write lock"
+        assert self._engine_transaction is not None, "the transaction must hold the write lock"
         if write.session and not self._io.machine.sessions.is_usable(write.session, write.sequence):
             self._prepared(write, SESSION_UNUSABLE)  # The client can commit without the session.
             return
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
-        open_ = self._open
+        opened = self._engine_transaction
         clock_ms = self._proposer.next_clock()
         done = partial(self._prepared, write)
         if not write.slow_path_reason:
             self._update_earlier_reads()
-            job = partial(open_.commit_inline, request=write, clock_ms=clock_ms)
+            job = partial(opened.commit_inline, request=write, clock_ms=clock_ms)
             try:
                 self._run_inline(write, job, done)
                 return
             except NeedsWriterThread as error:
                 write.slow_path_reason = error.reason
-        if self._commits and not open_.keeps_lock:  # Repeating the history may be slow.
+        if self._commits and not opened.keeps_lock:  # Repeating the history may be slow.
             self._await_apply()
         else:
             self._submit(
-                TransactionState.COMMITTING, partial(self._prepare, open_, write, clock_ms), done
+                TransactionState.COMMITTING, partial(self._prepare, opened, write, clock_ms), done
             )
 
-    def _prepare(self, open_: EngineTransaction, write: Write, clock_ms: int) -> Executed | Failed:
-        return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))
+    def _prepare(
+        self, opened: EngineTransaction, write: Write, clock_ms: int
+    ) -> ExecutedCommand | Failed:
+        return opened.commit(write, clock_ms=clock_ms, check=self._check_for(write))
 
-    def _prepared(self, write: Write, command: Executed | Failed) -> None:
+    def _prepared(self, write: Write, command: ExecutedCommand | Failed) -> None:
         if _is_conflict(command):
             self.end(ErrorCode.SERIALIZATION, command.message)
         elif command is ABANDONED:
@@ -820,7 +836,7 @@ class ScheduledTransaction:
         _, reason = out_of_time(before, cancelled=write.cancelled)
         self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
 
-    def _propose(self, write: Write, command: Executed) -> None:
+    def _propose(self, write: Write, command: ExecutedCommand) -> None:
         self._commit = None
         dropped = self._commits.propose(self.purpose, [write], [command])
         if dropped is None:
@@ -917,9 +933,7 @@ class _ViewReply(Struct):
         pass
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:
-        if (
-            self.transaction.state is TransactionState.ABORTED
-        ):  # That is why the read view was closed.
+        if self.transaction.state is TransactionState.ABORTED:  # That has closed the read view.
             error_code, message = self.transaction.ended_by
         self.reply.rejected(error_code, message)
         self.transaction.view_read_finished()

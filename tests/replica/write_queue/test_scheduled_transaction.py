@@ -9,8 +9,8 @@ import pytest
 from raftsql.engine.queries.reader import RowPage
 from raftsql.replica.checkpoints.rules import LARGE_WAL_BYTES
 from raftsql.replica.requests import Read
+from raftsql.replica.write_queue.scheduled_transaction import TransactionRequest
 from raftsql.replica.write_queue.scheduler import MAX_READ_VIEW_AGE_MS, UNCONTENDED_IDLE_MS
-from raftsql.replica.write_queue.transactions import TransactionRequest
 from raftsql.sql.commands import ExecuteMany, encode
 from raftsql_common.frames import decode_rows
 from raftsql_common.stored_types import ErrorCode, Failed, Many, Statement
