@@ -98,6 +98,7 @@ class SlowFollowers:
         sim = self._sim
         began = since = sim.timeline.now
         index, delayed_ms = self._commit_index(), self._delayed_ms()
+        installs = self._installs_on_fast_nodes()
         while sim.timeline.now - since < STEADY_MS * MS:
             self._advance()
             backlog_ms, mean_us = self._best_follower()
@@ -107,8 +108,12 @@ class SlowFollowers:
             if backlog_ms > BOUND_MS or sim.timeline.now - began < STEADY_MS * MS:
                 since = sim.timeline.now
                 index, delayed_ms = self._commit_index(), self._delayed_ms()
-        if self._delayed_ms() > delayed_ms:
-            assert mean_us, "flow control: writes are delayed, although a follower is fast"
+                installs = self._installs_on_fast_nodes()
+        if self._delayed_ms() > delayed_ms and not mean_us:
+            # A node can't serve while it installs a snapshot, so another one sets the pace.
+            has_installed = self._installs_on_fast_nodes() > installs
+            assert has_installed, "flow control: writes are delayed, although a follower is fast"
+        elif self._delayed_ms() > delayed_ms:
             entry_us = mean_us * (1 + self._fixed_us / max(mean_us, APPLY_BATCH_MS * MS))
             share = (self._commit_index() - index) * entry_us / (STEADY_MS * MS)
             assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
@@ -152,6 +157,10 @@ class SlowFollowers:
     def _delayed_ms(self) -> int:
         replicas = (process.replica for process in self._sim.processes.values())
         return sum(replica.lock.throttle.delayed_ms.total() for replica in replicas if replica)
+
+    def _installs_on_fast_nodes(self) -> int:
+        fast = (p for p in self._sim.processes.values() if not self._mean_us[p.id])
+        return sum(process.snapshots_installed for process in fast)
 
     def _best_follower(self) -> tuple[int, int]:
         """Return the smallest backlog in milliseconds, and that follower's time per entry."""
