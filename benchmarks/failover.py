@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import signal
 import threading
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 
-from benchmarks import plan
+from benchmarks import network, plan
 from benchmarks.results import LOOPBACK
 from benchmarks.runner import Runner, Tally, wait_until_idle
-from benchmarks.systems.base import Endpoint, System, Table, wait_for
+from benchmarks.systems.base import Cluster, Endpoint, System, Table, output_of, wait_for
 from benchmarks.workloads.base import Inconsistent
 
 FAILURES = {"failover-kill": signal.SIGKILL, "failover-freeze": signal.SIGSTOP}
@@ -118,8 +119,25 @@ class Writer:
             raise Inconsistent(f"{len(lost)} acknowledged writes were lost")
 
 
+@contextmanager
+def _losing_host(cluster: Cluster, node: int) -> Iterator[None]:
+    """Freeze a node, and drop the packets of its ports, so that no connection is ever closed."""
+    ports = f"{{ {cluster.ports[node]}, {cluster.peer_ports[node]} }}"
+    rules = f"type filter hook input priority 0; tcp sport {ports} drop; tcp dport {ports} drop;"
+    output_of("nft", f"table ip lost {{ chain received {{ {rules} }}; }}")
+    try:
+        cluster.processes[node].send_signal(signal.SIGSTOP)
+        yield
+    finally:
+        cluster.crash(node)
+        output_of("nft", "delete table ip lost")
+
+
 def measure_with_patroni(runner: Runner, name: str, shrink: int) -> None:
-    """Measure `plan.CRASH` or `plan.SWITCHOVER`. Nodes rejoin during the other systems' turns."""
+    """Measure a crash, a lost host or a switchover. Nodes rejoin during other systems' turns."""
+    if name == plan.HOST_LOSS and not (network.is_private() and shutil.which("nft")):
+        print(f"Skipping {name}: it needs nft and a private network.", flush=True)
+        return
     table = Table(name.replace("-", "_"), fields=1)
 
     def turn(system: System, tally: Tally) -> None:
@@ -129,16 +147,19 @@ def measure_with_patroni(runner: Runner, name: str, shrink: int) -> None:
         leader = cluster.ports.index(endpoint.ports[0])
         writer = Writer(system, endpoint, table)
         wait_until_idle(SETTLE_SECONDS)
-        with writer.running():
-            if name == plan.CRASH:
+        with ExitStack() as healing, writer.running():
+            if name == plan.SWITCHOVER:
+                cluster.switch_over(leader)
+            else:
                 # The pause depends on how long ago the leader renewed its lock.
                 time.sleep(random.uniform(0, cluster.renewal_seconds))
-                cluster.crash(leader)
-            else:
-                cluster.switch_over(leader)
+                if name == plan.CRASH:
+                    cluster.crash(leader)
+                else:
+                    healing.enter_context(_losing_host(cluster, leader))
         writer.check()
         tally.cell.values.append(round(writer.longest_pause(), 3))
-        if name == plan.CRASH:
+        if name != plan.SWITCHOVER:
             cluster.start_node(leader)
 
     set_up, turns = partial(_create, runner, table), max(1, REPETITIONS // shrink)

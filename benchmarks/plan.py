@@ -22,9 +22,9 @@ TRANSACTIONAL = (RAFTSQL, CONCURRENT, POSTGRESQL)
 FAILOVER = (RAFTSQL, RQLITE, ETCD)
 WITH_DQLITE = (RAFTSQL, results.DQLITE, POSTGRESQL)
 WITH_PATRONI = (RAFTSQL, results.PATRONI, results.PATRONI_TIGHT)
-CRASH, SWITCHOVER = "patroni-crash", "patroni-switchover"
+CRASH, HOST_LOSS, SWITCHOVER = "patroni-crash", "patroni-host-loss", "patroni-switchover"
 COLD_FAILOVER, COLD_TRANSACTIONS = "cold-failover", "cold-transactions"
-COLD_CACHED_READ = "cold-cached-read"
+COLD_READS, COLD_CACHED_READ = "cold-read", "cold-cached-read"
 
 TASK_COUNTS = (1, 8, 64, 256)
 CLUSTER_SIZES = {
@@ -103,7 +103,7 @@ def orm_page(shrink: int = 1) -> Scenario:
 def orm_reads(shrink: int = 1) -> Scenario:
     """Return the same page without a transaction, so that its reads can leave the leader."""
     page = Page(PEOPLE // shrink, is_atomic=False)
-    systems = RAFTSQL, results.SPREAD, LOCAL
+    systems = RAFTSQL, results.SPREAD, results.LEARNERS, LOCAL
     return Scenario(
         "orm-reads", "Read-only page", page, systems, 2, time_factor=2, networks=[results.LOOPBACK]
     )
@@ -172,7 +172,7 @@ def cold_comparisons(shrink: int = 1) -> list[Scenario]:
     cached = CachedRead(BIG_TABLE, reads.records, 1.0, BIG_RECORD_BYTES, background_clients=32)
     scenario = partial(Scenario, systems=(RAFTSQL, POSTGRESQL), networks=[results.OWN_DISKS])
     return [
-        scenario("cold-read", "Random reads per second, 32 clients", reads, processes=32),
+        scenario(COLD_READS, "Random reads per second, 32 clients", reads, processes=32),
         scenario(COLD_CACHED_READ, "A cached read beside them, median (ms)", cached, processes=33),
         scenario("cold-insert-1", "Inserts of 3 KB per second, 1 client", Insert(3000)),
         scenario("cold-insert-16", "Inserts of 1 KB per second, 16 clients", Insert(1000),

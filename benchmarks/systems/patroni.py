@@ -17,6 +17,13 @@ from benchmarks.systems.base import HOST, System
 DEFAULT_TIMEOUTS = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
 TIGHTEST_TIMEOUTS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
 """The lowest values that Patroni accepts."""
+CLIENT_TIMEOUTS = {
+    "connect_timeout": "2",
+    "tcp_user_timeout": "2000",
+    "keepalives_idle": "1",
+    "keepalives_interval": "1",
+}
+"""By default, libpq waits for a lost host for many minutes."""
 
 
 class Cluster(base.Cluster):
@@ -120,6 +127,6 @@ class TightCluster(Cluster):
 
 
 SYSTEMS = [
-    System(results.PATRONI, Cluster, postgresql.Client),
-    System(results.PATRONI_TIGHT, TightCluster, postgresql.Client),
+    System(results.PATRONI, Cluster, postgresql.Client, options=CLIENT_TIMEOUTS),
+    System(results.PATRONI_TIGHT, TightCluster, postgresql.Client, options=CLIENT_TIMEOUTS),
 ]

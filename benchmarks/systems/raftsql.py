@@ -79,6 +79,11 @@ class LocalCluster(Cluster):
         return [*super().command(node), f"--local-reads-group={os.getgid()}"]
 
 
+class LearnerCluster(Cluster):
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, learners=3)
+
+
 class LoginCluster(Cluster):
     """A cluster that requires a login. The user `app` has the `write` role."""
 
@@ -171,6 +176,7 @@ SYSTEMS = [
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
     System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
     System(results.SPREAD, Cluster, Client, options={"load_balance_hosts": "random"}),
+    System(results.LEARNERS, LearnerCluster, Client, options={"load_balance_hosts": "random"}),
     System(results.LOGIN, LoginCluster, Client, options={"user": "app"}),
     System(
         results.LOGIN_CONCURRENT,

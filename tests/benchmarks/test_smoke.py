@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import platform
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -58,6 +60,13 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
         assert results.median(scenario.name, LOOPBACK, scenario.systems[0]) is not None
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("nft"), reason="needs root and nft")
+@pytest.mark.timeout(600)
+def test_lost_host_is_measured(tmp_path: Path) -> None:
+    results = run_smoke(tmp_path, "--no-peers", "--only", plan.HOST_LOSS)
+    assert results.median(plan.HOST_LOSS, LOOPBACK, RAFTSQL) is not None
 
 
 @pytest.mark.timeout(600)
