@@ -40,6 +40,10 @@ _SKIPS: Final = {
     "Every node supports JSON, so the backend runs no query to find out.": {
         "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
     },
+    "The test's mock of ensure_connection() recurses if a backend extends that method.": {
+        "test_utils.tests.AssertNumQueriesUponConnectionTests"
+        ".test_ignores_connection_configuration_queries",
+    },
     "The error message says raftsql instead of SQLite.": {
         "backends.sqlite.tests.Tests.test_check_database_version_supported",
     },
