@@ -136,14 +136,23 @@ def on_disk() -> Iterator[int]:
         yield file.fileno()
 
 
-def test_notices_a_page_that_is_not_cached(on_disk: int) -> None:
+@pytest.mark.parametrize("python_has_flag", [True, False])
+def test_notices_a_page_that_is_not_cached(
+    monkeypatch: pytest.MonkeyPatch, on_disk: int, python_has_flag: bool
+) -> None:
     descriptor = on_disk
+    if not python_has_flag:
+        monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
     os.pwrite(descriptor, b"x" * 8192, 0)
     os.fsync(descriptor)
     assert platform.is_cached(descriptor, 0, 8192)
+    if (read := platform._find_read_without_waiting()) is None:
+        pytest.skip("this system can't tell what is cached")
     try:
-        os.preadv(descriptor, [bytearray(1)], 0, os.RWF_NOWAIT)
-    except (AttributeError, OSError):
+        assert read(descriptor, 8000, 4096) == 192
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
         pytest.skip("this file system can't tell what is cached")
 
     def misses() -> bool:  # A fast disk may finish the read before the probe returns.
@@ -169,4 +178,5 @@ def test_page_counts_as_cached_unless_the_system_denies_it(
     monkeypatch.setattr(os, "preadv", Mock(side_effect=[outcome]))
     assert platform.is_cached(descriptor, 0, 4096) is is_cached
     monkeypatch.delattr(os, "RWF_NOWAIT")
+    monkeypatch.setattr(platform, "_find_read_without_waiting", lambda: None)
     assert platform.is_cached(descriptor, 0, 4096)

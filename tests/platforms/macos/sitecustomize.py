@@ -57,4 +57,5 @@ sys.platform = "darwin"
 import raftsql_common.platform  # noqa: E402
 
 raftsql_common.platform._find_sync_file_range = lambda: None
+raftsql_common.platform._find_read_without_waiting = lambda: None
 sys.platform = "linux"
