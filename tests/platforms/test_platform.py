@@ -178,5 +178,7 @@ def test_page_counts_as_cached_unless_the_system_denies_it(
     monkeypatch.setattr(os, "preadv", Mock(side_effect=[outcome]))
     assert platform.is_cached(descriptor, 0, 4096) is is_cached
     monkeypatch.delattr(os, "RWF_NOWAIT")
+    monkeypatch.setattr(platform, "_find_read_without_waiting", lambda: Mock(side_effect=[outcome]))
+    assert platform.is_cached(descriptor, 0, 4096) is is_cached
     monkeypatch.setattr(platform, "_find_read_without_waiting", lambda: None)
     assert platform.is_cached(descriptor, 0, 4096)
