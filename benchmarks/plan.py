@@ -109,6 +109,13 @@ def orm_reads(shrink: int = 1) -> Scenario:
     )
 
 
+def spread_reads(shrink: int = 1) -> Scenario:
+    """Return reads by key on the same systems, without an ORM or a writer."""
+    return replace(
+        orm_reads(), name="spread-reads", title="Reads by key, 2 processes", workload=_read(shrink)
+    )
+
+
 def orm_classes(shrink: int = 1) -> list[Scenario]:
     """Return the classes of statements. Only their latency is reported, so turns can be short."""
     return [

@@ -139,6 +139,17 @@ class Client(base.Client):
         return self._leader_url
 
 
+class SpreadClient(Client):
+    """A client whose reads use every node. Only `session` and `stale` reads leave the leader."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        super().__init__(endpoint, load_balance_hosts="random", consistency="session")
+        self.connection.read_barrier()
+
+    def django_settings(self) -> dict[str, Any]:
+        return {**super().django_settings(), "OPTIONS": {"load_balance_hosts": "random"}}
+
+
 class LocalClient(Client):
     """A client that reads a node's database file in its own process."""
 
@@ -175,8 +186,8 @@ SYSTEMS = [
     System(results.RAFTSQL, Cluster, Client, AsyncClient),
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
     System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
-    System(results.SPREAD, Cluster, Client, options={"load_balance_hosts": "random"}),
-    System(results.LEARNERS, LearnerCluster, Client, options={"load_balance_hosts": "random"}),
+    System(results.SPREAD, Cluster, SpreadClient),
+    System(results.LEARNERS, LearnerCluster, SpreadClient),
     System(results.LOGIN, LoginCluster, Client, options={"user": "app"}),
     System(
         results.LOGIN_CONCURRENT,

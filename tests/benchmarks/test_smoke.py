@@ -48,7 +48,7 @@ def run_smoke(directory: Path, *arguments: str) -> Results:
 
 @pytest.mark.timeout(600)
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
-    steps = "insert-tasks", "tpc-c", "django", "orm", "patroni"
+    steps = "insert-tasks", "tpc-c", "django", "spread", "orm", "patroni"
     results = run_smoke(tmp_path, "--no-peers", "--no-delay", "--only", *steps)
     assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
@@ -56,7 +56,7 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     assert results.median("django-checkout", LOOPBACK, LOGIN_CONCURRENT) is not None
     assert results.median(plan.CRASH, LOOPBACK, RAFTSQL) is not None
     assert results.median(plan.SWITCHOVER, LOOPBACK, RAFTSQL) is not None
-    for scenario in plan.orm_reads(), plan.orm_page(), *plan.orm_classes():
+    for scenario in plan.spread_reads(), plan.orm_reads(), plan.orm_page(), *plan.orm_classes():
         assert results.median(scenario.name, LOOPBACK, scenario.systems[0]) is not None
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
