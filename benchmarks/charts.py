@@ -1,7 +1,5 @@
 """Draws the charts. Bars and points are medians, and error bars span the range of the turns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import matplotlib

@@ -1,7 +1,5 @@
 """Measures how long writes pause when the leader fails or hands over."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -6,8 +6,6 @@ trip, and writes it back. The delay is below TCP, so it applies equally to every
 client and peer links. Open connections follow the route, so servers need no restart.
 """
 
-from __future__ import annotations
-
 import fcntl
 import multiprocessing
 import os
@@ -46,7 +44,7 @@ def enter_namespace() -> None:
     try:
         trial = [*UNSHARE, "ip", "tuntap", "add", DEVICE, "mode", "tun"]
         subprocess.run(trial, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         print(
             "Skipping the 1 ms network: it needs unshare, ip, user namespaces and /dev/net/tun.",
             flush=True,

@@ -1,7 +1,5 @@
 """Measurements of the operations on a large database."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

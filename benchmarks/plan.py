@@ -1,7 +1,5 @@
 """The scenarios, in the order in which they run and appear in the documentation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

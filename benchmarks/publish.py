@@ -1,7 +1,5 @@
 """Regenerate the documentation's benchmark tables and charts from a file of results."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The measurements, and the JSON file that stores them."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

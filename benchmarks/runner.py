@@ -4,8 +4,6 @@ The speed of a machine drifts, so the systems take short turns in rotating order
 the workload checks the data. If a turn fails, its cell records the error and the run continues.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics

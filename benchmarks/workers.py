@@ -3,8 +3,6 @@
 Every client runs a closed loop: it starts an operation when its previous operation has finished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import signal

@@ -1,13 +1,13 @@
 # Build from the top of the repository. docs/operations/containers.md explains how to run the image.
 #
 #   docker build -f deploy/Dockerfile -t raftsql .
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /source
 COPY . .
 RUN python -m venv /opt/raftsql \
-    && /opt/raftsql/bin/pip install --no-cache-dir -c constraints.txt ".[all,objectstore,zstd]"
+    && /opt/raftsql/bin/pip install --no-cache-dir -c constraints.txt ".[all,objectstore]"
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 # The cluster secret is stored in .raftsql. Mount a shared volume there to give it to all nodes.
 RUN groupadd --gid 4001 raftsql \
     && useradd --uid 4001 --gid 4001 --home-dir /var/lib/raftsql --shell /usr/sbin/nologin raftsql \

@@ -4,8 +4,6 @@ If `EXAMPLE_URL` is not set, a temporary cluster is started. `RAFTSQL_URL` is ig
 often names a real database.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -7,8 +7,6 @@ copier resumes from that position, so no change is missed or applied twice. The 
 primary key named `id`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 

@@ -1,7 +1,5 @@
 """Insert rows continuously, kill the leader, and check that no row is lost or duplicated."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -11,8 +11,6 @@ To avoid downloading a model, `embed` counts groups of three letters. Such vecto
 words, but not synonyms. In a real application, call an embedding model instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import zlib

@@ -14,8 +14,6 @@ another process. A reader that receives the writer's bookmark waits until the wr
 visible.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

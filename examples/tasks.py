@@ -8,8 +8,6 @@ lease expires and another worker claims the task. Each claim increments a counte
 fencing token: a worker can finish a task only if it holds the latest claim.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import random

@@ -6,8 +6,6 @@ If two customers book the same seat concurrently, one gets the seat and the othe
 the leader fails during a booking, the transaction is retried and the customer sees only a delay.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import AsyncIterator
@@ -80,7 +78,7 @@ async def post_booking(request: Request) -> Response:
     try:
         payload = await request.json()
         name, numbers = str(payload["name"]), {int(number) for number in payload["seats"]}
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return JSONResponse({"error": 'expected {"name": "Ada", "seats": [7, 8]}'}, 400)
     try:
         booking = await book(name, numbers)

@@ -4,8 +4,6 @@ A function that starts a task must also await it, directly or through a variable
 go through `raftsql/util/jobs.py`. The check follows names, not the control flow.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

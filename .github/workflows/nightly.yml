@@ -16,7 +16,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       - run: sudo apt-get update && sudo apt-get install -y nftables
-      - run: make .venv/.stamp PYTHON=3.13 && mkdir -p build
+      - run: make .venv/.stamp PYTHON=3.15 && mkdir -p build
       # The fault tests need root to create network namespaces.
       - run: sudo --preserve-env env "PATH=$PATH" make test-nightly MINUTES=20 2>&1 | tee build/nightly.log
         shell: bash # Sets pipefail.
@@ -50,7 +50,7 @@ jobs:
       - uses: astral-sh/setup-uv@v7
       - run: |
           timeout 90m sh -c 'while :; do :; done' &
-          for _ in $(seq 10); do make test PYTHON=3.13; done
+          for _ in $(seq 10); do make test PYTHON=3.15; done
           kill $!
 
   # Users don't install with constraints.txt, so they may get versions that it doesn't list yet.

@@ -17,15 +17,9 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
-      # `make release` installs the packages with every Python version that it finds.
       - uses: actions/setup-python@v6
         with:
-          python-version: |
-            3.11
-            3.12
-            3.14
-            3.15
-            3.13
+          python-version: "3.15"
       - name: Check that the tag matches the version
         run: python -c 'import os, raftsql; assert os.environ["GITHUB_REF_NAME"] == f"v{raftsql.__version__}"'
       - run: make release REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"

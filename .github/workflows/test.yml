@@ -20,22 +20,17 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
-      - run: make lint typecheck docs PYTHON=3.11
+      - run: make lint typecheck docs PYTHON=3.15
 
   test:
-    name: Python ${{ matrix.python }}
     runs-on: ubuntu-latest
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       # Without the age command, the test that decrypts a backup with it is skipped.
       - run: sudo apt-get update && sudo apt-get install -y age
-      - run: make test-full PYTHON=${{ matrix.python }}
+      - run: make test-full PYTHON=3.15
 
   # The tests that mount a file system, create network namespaces or switch users need root.
   root:
@@ -46,19 +41,19 @@ jobs:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       - run: sudo apt-get update && sudo apt-get install -y nftables
-      - run: make .venv/.stamp PYTHON=3.13
+      - run: make .venv/.stamp PYTHON=3.15
       - run: sudo env "PATH=$PATH" make test-full
 
-  # The backend overrides private methods of Django, and constraints.txt has the oldest release.
+  # The backend overrides private methods of Django, and constraints.txt has the newest release.
   django:
-    name: Newest Django
+    name: Oldest Django
     runs-on: ubuntu-latest
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
-      - run: make .venv/.stamp PYTHON=3.13
-      - run: uv pip install 'django~=6.1.0'
+      - run: make .venv/.stamp PYTHON=3.15
+      - run: uv pip install 'django~=5.2.0'
       - run: .venv/bin/pytest -q -m "not nightly" tests/django
 
   # Much of the test suite needs Linux, for example to read /proc or to create network namespaces.
@@ -69,7 +64,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
-      - run: make .venv/.stamp PYTHON=3.13
+      - run: make .venv/.stamp PYTHON=3.15
       - run: .venv/bin/pytest -q -n auto -m "not (e2e or slow or nightly)" tests/platforms tests/storage tests/engine tests/driver
       - name: Use a three-node cluster
         run: |
@@ -92,14 +87,14 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install --constraint constraints.txt '.[shell]'
       - name: Install the server in WSL
         run: |
           wsl --install Ubuntu-24.04 --no-launch
           wsl -d Ubuntu-24.04 -u root -- sh -ec '
-            apt-get update && apt-get install -y python3-venv
-            python3 -m venv /opt/raftsql
+            apt-get update && apt-get install -y pipx
+            pipx run uv venv --seed --python 3.15 /opt/raftsql
             /opt/raftsql/bin/pip install --constraint constraints.txt ".[server]"'
       - name: Use a three-node cluster
         run: |
@@ -115,6 +110,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install --constraint constraints.txt '.[all]'
       - run: deploy/smoke-test.sh

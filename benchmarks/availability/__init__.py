@@ -5,8 +5,6 @@
 and limits its `memory`.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Sequence

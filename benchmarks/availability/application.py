@@ -1,7 +1,5 @@
 """The clients that keep reading and writing during an event."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import threading

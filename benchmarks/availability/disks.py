@@ -8,8 +8,6 @@ third of the IOPS. The device can lose power. Only the power cut tests give it a
 Creating one needs root, and a private mount namespace (see `hosts.isolate`).
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

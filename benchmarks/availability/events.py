@@ -4,8 +4,6 @@ Disk faults are injected with strace, which can delay the system calls of any pr
 faults need `hosts`.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import time

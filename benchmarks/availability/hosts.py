@@ -4,8 +4,6 @@ Each raftsql node runs with its own group ID, by which nftables recognizes its p
 needs root.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

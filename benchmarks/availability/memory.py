@@ -3,8 +3,6 @@
 A page counts for the cgroup that reads it first, so no other process should read a node's files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

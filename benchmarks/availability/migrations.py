@@ -4,8 +4,6 @@ Each migration prepares what it needs, so that any selection can run. The column
 in the table, because dropping them would take longer than the measurement.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Routine operations, as each system's documentation describes them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import urllib.request

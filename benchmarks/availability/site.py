@@ -1,7 +1,5 @@
 """The cluster and the application that an event happens to."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext

@@ -3,8 +3,6 @@
 Both clusters run on `availability.hosts`. `failover` kills raftsql's leader under full load.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from functools import partial

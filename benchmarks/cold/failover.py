@@ -4,8 +4,6 @@ The clients' concurrent reads bring the rows into the leader's cache. A follower
 updates, which it applies one after another.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

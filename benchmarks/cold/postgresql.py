@@ -1,7 +1,5 @@
 """The PostgreSQL cluster of the other steps, with a host for each server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psycopg

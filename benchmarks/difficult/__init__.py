@@ -4,8 +4,6 @@
 `events` lists the ways in which one copy of the site misbehaves while another one is watched.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The ways in which clients misbehave, in the order in which they run and are published."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
@@ -9,15 +7,13 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks import network
 from benchmarks.difficult.sites import MAX_CLIENTS, Site, Visitors
 from benchmarks.results import Cell
 from benchmarks.systems import raftsql
 from benchmarks.systems.base import HOST, Cluster
-
-T = TypeVar("T")
 
 PAGES_PER_SECOND, ORDERS_PER_SECOND = 20, 10
 """The rates at which the other clients arrive."""
@@ -128,7 +124,7 @@ class Stage:
         site = Site(self._database, self._cluster.directory, **options)
         return self._cleanup.enter_context(closing(site))
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in the background, at most until the end of the event."""
         self._tasks.append(task := asyncio.create_task(work))
         return task

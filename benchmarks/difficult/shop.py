@@ -5,8 +5,6 @@ calls a slow outside service on that port. That service is the benchmark, which 
 the request has come, and decides when it continues.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The shop's servers, and the visitors that measure them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The databases to measure. Each module lists its configurations in `SYSTEMS`."""
 
-from __future__ import annotations
-
 import importlib
 
 from benchmarks.systems.base import System

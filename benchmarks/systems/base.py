@@ -1,7 +1,5 @@
 """The interfaces that every system implements: a cluster of servers, and its clients."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket
@@ -14,9 +12,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
-T = TypeVar("T")
 Rows = Sequence[Sequence[Any]]
 
 HOST = "127.0.0.1"
@@ -34,7 +31,7 @@ def free_port() -> int:
             return port
 
 
-def wait_for(
+def wait_for[T](
     attempt: Callable[[], T], what: str, seconds: float = TIMEOUT_SECONDS, interval: float = 0.02
 ) -> T:
     """Call a function until it returns a true value without raising, and return that value."""

@@ -4,8 +4,6 @@ Clients use dqlite's own protocol, and not the demo's HTTP API. While another co
 the server answers SQLITE_BUSY, and the driver retries with SQLite's usual delays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ aetcd has only an asyncio API. Blocking clients call its generated gRPC stubs di
 the cost of an event loop.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import urllib.request

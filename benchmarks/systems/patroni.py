@@ -1,7 +1,5 @@
 """PostgreSQL with Patroni in synchronous mode, and a three-node etcd for Patroni's leader lock."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

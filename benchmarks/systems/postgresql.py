@@ -3,8 +3,6 @@
 A commit waits until the primary and either standby have stored it, like a Raft majority.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """raftsql, with its own driver."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A third, minimal client shows how much of rqlite's cost is due to pyrqlite.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import urllib.request

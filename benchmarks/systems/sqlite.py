@@ -1,7 +1,5 @@
 """A plain SQLite file in the client's process, as a baseline without replication."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any
 

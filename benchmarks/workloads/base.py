@@ -1,7 +1,5 @@
 """The interface of a workload, and helpers for creating data."""
 
-from __future__ import annotations
-
 import base64
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The transaction has the statements that ordinary applications send: `get_or_crea
 foreign keys, updates, IN lists, a savepoint, and `bulk_create()` with and without an upsert.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """Workloads on a table that is larger than the memory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The settings that the Django applications share. Importing this module configures Django."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workloads on single records, which also run on rqlite and etcd: inserts, reads and YCSB."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The Django application of the `Checkout` workload. Importing this module configures Django."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from random import Random

@@ -8,8 +8,6 @@ Each transaction changes a row before it depends on that row, and locks stock in
 therefore stays consistent at READ COMMITTED, and PostgreSQL cannot deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

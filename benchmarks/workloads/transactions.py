@@ -1,7 +1,5 @@
 """Short interactive transactions: TPC-B, an ORM's order, and inserts next to a slow client."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from functools import partial

@@ -10,7 +10,7 @@ raftsql:
     #   raftsql_host_settings: {learner: true} # Has all data, but doesn't vote.
   vars:
     ansible_user: root # Or a user who may run sudo.
-    ansible_python_interpreter: /usr/bin/python3 # The nodes run on this Python too.
+    ansible_python_interpreter: /usr/local/bin/python3.15 # The nodes run on this Python too.
     ansible_pipelining: true
 
     # The workstation's directory for the keys and passwords. Each cluster needs its own.

@@ -41,8 +41,8 @@
     - name: Check Python
       ansible.builtin.raw: >-
         {{ python | quote }} -c 'import ensurepip, sys; print(sys.implementation.cache_tag);
-        sys.exit(sys.version_info < (3, 11))' ||
-        { echo 'raftsql needs Python 3.11 or later with venv (python3-venv on Debian).
+        sys.exit(sys.version_info < (3, 15))' ||
+        { echo 'raftsql needs Python 3.15 or later with venv.
         Install it, and set ansible_python_interpreter.'; exit 1; }
       register: interpreter
       changed_when: false

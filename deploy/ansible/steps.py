@@ -6,8 +6,6 @@
 Both can be interrupted and repeated.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -7,8 +7,6 @@ works in a new namespace with the "restricted" Pod Security level, and deletes i
 After each step, it checks the acknowledged writes, and prints the longest time between two of them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets
@@ -21,10 +19,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
-
-T = TypeVar("T")
 
 CHART = str(Path(__file__).parent / "raftsql")
 NAMESPACE = f"raftsql-test-{secrets.token_hex(3)}"
@@ -68,7 +64,7 @@ def run(*command: str, stdin: str = "") -> str:
     return result.stdout
 
 
-def wait_for(condition: Callable[[], T], what: str) -> T:
+def wait_for[T](condition: Callable[[], T], what: str) -> T:
     """Wait until `condition` returns a true value instead of failing, and return that value."""
     deadline, problem = time.monotonic() + WAIT_SECONDS, ""
     while time.monotonic() < deadline:

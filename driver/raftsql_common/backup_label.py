@@ -5,8 +5,6 @@ its header, and ignores the rest of the file. The label therefore survives renam
 encryption, but no query can see it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final

@@ -4,12 +4,10 @@ SQLite stores any bytes as TEXT, for example the result of `CAST(x'ff' AS TEXT)`
 a value is an error. Checksums and dumps need every row.
 """
 
-from __future__ import annotations
-
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 _MAX_COLUMNS: Final = 2_000
 """SQLite's limit for the columns of a table, and also of a result."""
@@ -25,7 +23,7 @@ TEXT follows a byte order mark, which shows the database's encoding. A BLOB foll
 database it is hexadecimal instead, because `||` would drop an odd last byte.
 """
 
-Query: TypeAlias = Callable[[str], Iterable[Sequence[Any]]]
+type Query = Callable[[str], Iterable[Sequence[Any]]]
 
 
 def exact_rows(execute: Query, table: str, columns: Sequence[str]) -> Iterator[Sequence[Any]]:

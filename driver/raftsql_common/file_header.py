@@ -1,7 +1,5 @@
 """Reads and checks the header of a SQLite database file."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SQLITE_FILE: Final = b"SQLite format 3\0"

@@ -1,7 +1,5 @@
 """The rule for stored formats: a release refuses what is newer than it, and changes nothing."""
 
-from __future__ import annotations
-
 
 def format_problem(name: object, found: int, supported: int) -> str:
     """Return why `name`, which has format version `found`, can't be read, or "" if it can."""

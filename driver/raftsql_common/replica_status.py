@@ -8,8 +8,6 @@ The status describes a point in time at which the database was up to date. If th
 paused or partitioned, that point stops advancing, and readers notice without the node's help.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 import zlib

@@ -1,7 +1,5 @@
 """The options and limits of a request, which the replica needs without knowing about frames."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final
 

@@ -8,8 +8,6 @@ The request is not encrypted, so a client repeats the name inside TLS: in its `H
 the gRPC metadata `METADATA_KEY`. A process rejects a client that names another database.
 """
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 from typing import Final

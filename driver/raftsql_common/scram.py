@@ -5,8 +5,6 @@ which is enough to check a proof but not to create one. The node then returns a 
 proves to the client that the node knows the verifier.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -8,8 +8,6 @@ Each record is prefixed with its length. The raw bytes can be copied to another 
 any size, which is how a transaction is replicated in chunks.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Iterator

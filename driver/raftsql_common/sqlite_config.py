@@ -4,8 +4,6 @@ Nodes use this configuration for all connections, and the driver uses it for the
 runs itself. This module needs APSW, so the driver imports the module only for those queries.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ archives and databases that have them (see `tests/formats`). The only exception 
 of an `ErrorResponse`, which are never stored.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, IntFlag
 from typing import Annotated, Any, Final
 

@@ -6,8 +6,6 @@ the end of the input, every character above U+007F is a letter, and `$a(b)` is o
 sqlglot's tokenizer differs in these cases. All positions are character offsets.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum, IntEnum, auto
@@ -59,9 +57,6 @@ class Token(NamedTuple):
 # the input. A match therefore never starts inside a comment. The alternatives are in SQLite's
 # order: for example, a word may begin with x, but x'00' is a blob. One match holds the GIL, so it
 # covers a limited number of comments. If more follow, the match has no token.
-#
-# A group with a possessive quantifier must be atomic. Otherwise early releases of Python 3.11, such
-# as Debian 12's, consume part of a repetition that has failed (CPython's gh-106052).
 _ONE_SPACE: Final = r"(?> [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?:.*?\*/|.*\Z) )"
 
 _SPACE: Final = rf"{_ONE_SPACE}{{0,1000}}+"

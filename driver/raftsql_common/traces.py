@@ -4,8 +4,6 @@ Clients and nodes use this format regardless of the propagator that the applicat
 The module requires opentelemetry-api, and is only imported if tracing is enabled.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from opentelemetry import trace

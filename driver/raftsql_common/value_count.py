@@ -1,7 +1,5 @@
 """Limits the number of values in msgpack data, which msgspec can't do for the map of a struct."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import DecodeError

@@ -4,8 +4,6 @@ The public names are imported on first use. A blocking application therefore nev
 and importing an exception class doesn't load a transport.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,14 +1,12 @@
 """SQLite's constants, with the same names as in the sqlite3 module."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftsql_common.tokens import words
 
-sqlite_version: Final = "3.54.1"
+sqlite_version: Final = "3.55.0"
 """The oldest SQLite version that nodes run. `SELECT sqlite_version()` returns the actual one."""
-sqlite_version_info: Final = (3, 54, 1)
+sqlite_version_info: Final = (3, 55, 0)
 """`sqlite_version` as a tuple of integers."""
 
 LEGACY_TRANSACTION_CONTROL: Final = -1

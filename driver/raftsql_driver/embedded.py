@@ -5,8 +5,6 @@ ends need a few operations that the public API lacks, such as reading a result o
 This module provides those operations, so that the node never uses the driver's private attributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -9,16 +9,12 @@ Copies of a process from a memory snapshot have the same PID. The cluster tells 
 by their tags (see `stored_types.TAG_SHIFT`).
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from raftsql_common import platform
-
-T = TypeVar("T")
 
 _owner = os.getpid()
 """The process to which the driver's state belongs."""
@@ -65,7 +61,7 @@ def _reset() -> None:
 platform.register_at_fork(after_in_child=_reset)
 
 
-class Guarded(Generic[T]):
+class Guarded[T]:
     """An instance attribute that calls `detect` before it is read."""
 
     def __set_name__(self, kind: type, name: str) -> None:

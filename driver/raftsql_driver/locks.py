@@ -4,8 +4,6 @@ The collector can run a finalizer in any thread, under any lock, and a signal ha
 after any call. The classes that `threading` and `asyncio` implement in Python tolerate neither.
 """
 
-from __future__ import annotations
-
 import _thread
 import threading
 from collections import OrderedDict

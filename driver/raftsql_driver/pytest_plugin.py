@@ -8,8 +8,6 @@ requires `raftsql[server]`. Each pytest-xdist worker gets its own node. The fixt
 driver themselves, so that the plugin doesn't slow down other projects' tests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

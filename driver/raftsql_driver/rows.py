@@ -4,15 +4,13 @@ As in sqlite3, a row factory is called as `factory(cursor, values)`, and can be 
 or a cursor.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections import UserString, namedtuple
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from raftsql_common.stored_types import Column
 from raftsql_common.tokens import quoted
@@ -20,21 +18,13 @@ from raftsql_driver.errors import InvalidType, describe_type
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.conversion import PARSE_COLNAMES, PARSE_DECLTYPES, Converter, as_bytes
 
-T = TypeVar("T")
+RowT = TypeVar("RowT", covariant=True, default=Any)
 
-if TYPE_CHECKING:
-    # Type checkers always have typing_extensions. At run time, defaults need Python 3.13.
-    import typing_extensions
+type ColumnDescription = tuple[str, UserString | None, None, None, None, None, None]
 
-    RowT = typing_extensions.TypeVar("RowT", covariant=True, default=Any)
-else:
-    RowT = TypeVar("RowT", covariant=True)
+type Description = tuple[ColumnDescription, ...]
 
-ColumnDescription: TypeAlias = tuple[str, UserString | None, None, None, None, None, None]
-
-Description: TypeAlias = tuple[ColumnDescription, ...]
-
-Values: TypeAlias = tuple[Any, ...]
+type Values = tuple[Any, ...]
 
 
 class HasDescription(Protocol):
@@ -44,7 +34,7 @@ class HasDescription(Protocol):
     def description(self) -> Description | None: ...
 
 
-RowFactory: TypeAlias = Callable[[Any, Values], RowT]
+RowFactory = Callable[[Any, Values], RowT]
 """A function that is called as `factory(cursor, values)` with a tuple, and returns a row."""
 
 
@@ -190,7 +180,7 @@ def _named(names: tuple[str, ...]) -> Any:
     return namedtuple("Row", names, rename=True)
 
 
-def class_row(kind: Callable[..., T]) -> Callable[[HasDescription, Values], T]:
+def class_row[T](kind: Callable[..., T]) -> Callable[[HasDescription, Values], T]:
     """Create a row factory that builds instances of a class.
 
     Args:

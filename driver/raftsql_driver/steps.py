@@ -5,16 +5,12 @@ blocking or the asyncio transport performs the step, and sends its outcome back 
 The outcome of a request is either a frame from the node or `Lost`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass
 from inspect import GEN_CLOSED, getgeneratorstate
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from msgspec import Struct
-
-T = TypeVar("T")
 
 
 class Request(Struct, eq=False):
@@ -88,9 +84,9 @@ class Compute(Struct):
     """The version for asyncio. Without one, asyncio calls `function` in a thread."""
 
 
-Step: TypeAlias = Request | Send | Wait | Pause | Compute
+type Step = Request | Send | Wait | Pause | Compute
 
-Steps: TypeAlias = Generator[Step, Any, T]
+type Steps[T] = Generator[Step, Any, T]
 """A generator that yields steps, receives their outcomes, and returns a `T`."""
 
 

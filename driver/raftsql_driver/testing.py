@@ -4,15 +4,13 @@ The pytest fixtures and the Django test runner use this module. Starting a clust
 `raftsql[server]`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftsql_driver.conninfo import (
     TARGET_OPTIONS,
@@ -24,9 +22,7 @@ from raftsql_driver.conninfo import (
 )
 from raftsql_driver.errors import ProgrammingError
 from raftsql_driver.redirect import hook, mapping
-
-if TYPE_CHECKING:
-    from raftsql_driver.connection.blocking import Connection
+lazy from raftsql_driver.connection.blocking import Connection
 
 PAUSE_TIMEOUT_MS: Final = 3_600_000
 """The transaction timeouts of a test cluster, in milliseconds. The long timeouts keep a transaction

@@ -4,8 +4,6 @@ The connection sends its timeouts with each statement, so the timeouts survive a
 If a timeout is higher than the user is allowed, the server caps the value.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

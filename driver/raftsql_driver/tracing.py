@@ -8,12 +8,10 @@ own spans. Parameter values are never recorded. Literals in the SQL are replaced
 This module requires opentelemetry-api, and is only imported if the `tracing` option is set.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -38,7 +36,6 @@ except ImportError as error:
         " pip install 'raftsql[opentelemetry]', or remove the option"
     ) from error
 
-T = TypeVar("T")
 
 _tracer: Final = trace.get_tracer("raftsql_driver")
 
@@ -64,7 +61,7 @@ _decode_many: Final = msgspec.msgpack.Decoder(_Rows).decode
 _decode_script: Final = msgspec.msgpack.Decoder(list[_Sql]).decode
 
 
-def traced(address: ConnInfo, transactions: TransactionControl, steps: Steps[T]) -> Steps[T]:
+def traced[T](address: ConnInfo, transactions: TransactionControl, steps: Steps[T]) -> Steps[T]:
     """Yield a generator's steps, and record them in a span."""
     call = _Call(address, transactions)
     try:

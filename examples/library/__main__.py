@@ -5,8 +5,6 @@
 Log in at /admin/ with the user name "admin" and the password "admin".
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Admin site configuration for books and loans."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from examples.library.models import Book, Loan

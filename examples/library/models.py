@@ -1,7 +1,5 @@
 """Models for books and loans."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -1,7 +1,5 @@
 """Views and URL patterns for the library example."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.db.models import Count, F
 from django.http import HttpRequest, HttpResponse, JsonResponse

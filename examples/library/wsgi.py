@@ -1,7 +1,5 @@
 """The WSGI application for gunicorn. It also serves the admin site's static files."""
 
-from __future__ import annotations
-
 from django.contrib.staticfiles.handlers import StaticFilesHandler
 from django.core.wsgi import get_wsgi_application
 

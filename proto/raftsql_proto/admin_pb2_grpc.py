@@ -5,7 +5,7 @@ import warnings
 
 from raftsql_proto import admin_pb2 as raftsql__proto_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AdminStub(object):
+class AdminStub:
     """The node that receives one of the following calls serves it, unless the request names another
     `member`.
     """
@@ -123,7 +123,7 @@ class AdminStub(object):
                 _registered_method=True)
 
 
-class AdminServicer(object):
+class AdminServicer:
     """The node that receives one of the following calls serves it, unless the request names another
     `member`.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from raftsql_proto import database_pb2 as raftsql__proto_dot_database__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class DatabaseStub(object):
+class DatabaseStub:
     """Every node serves this service, and forwards writes to the leader.
 
     If the cluster has users, send `authorization: Basic base64(USER:PASSWORD)` or
@@ -62,7 +62,7 @@ class DatabaseStub(object):
                 _registered_method=True)
 
 
-class DatabaseServicer(object):
+class DatabaseServicer:
     """Every node serves this service, and forwards writes to the leader.
 
     If the cluster has users, send `authorization: Basic base64(USER:PASSWORD)` or

@@ -82,7 +82,7 @@ class Plan(_message.Message):
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: int
         value: bool
-        def __init__(self, key: _Optional[int] = ..., value: bool = ...) -> None: ...
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bool] = ...) -> None: ...
     HOSTS_FIELD_NUMBER: _ClassVar[int]
     ADMINISTRATORS_FIELD_NUMBER: _ClassVar[int]
     hosts: _containers.ScalarMap[int, bool]

@@ -5,7 +5,7 @@ import warnings
 
 from raftsql_proto import databases_pb2 as raftsql__proto_dot_databases__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CatalogStub(object):
+class CatalogStub:
     """Any node accepts these calls. If the cluster has users, they require the admin role in `main`.
     """
 
@@ -57,7 +57,7 @@ class CatalogStub(object):
                 _registered_method=True)
 
 
-class CatalogServicer(object):
+class CatalogServicer:
     """Any node accepts these calls. If the cluster has users, they require the admin role in `main`.
     """
 
@@ -120,7 +120,7 @@ def add_CatalogServicer_to_server(servicer, server):
     server.add_registered_method_handlers('raftsql.v1.Catalog', rpc_method_handlers)
 
 
-class HostsStub(object):
+class HostsStub:
     """Only nodes may call this service.
     """
 
@@ -142,7 +142,7 @@ class HostsStub(object):
                 _registered_method=True)
 
 
-class HostsServicer(object):
+class HostsServicer:
     """Only nodes may call this service.
     """
 

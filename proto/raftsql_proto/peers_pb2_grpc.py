@@ -5,7 +5,7 @@ import warnings
 
 from raftsql_proto import peers_pb2 as raftsql__proto_dot_peers__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PeersStub(object):
+class PeersStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -91,7 +91,7 @@ class PeersStub(object):
                 _registered_method=True)
 
 
-class PeersServicer(object):
+class PeersServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Deliver(self, request_iterator, context):

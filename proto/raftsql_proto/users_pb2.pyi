@@ -72,7 +72,7 @@ class ChangeRequest(_message.Message):
     remove: bool
     grant: GrantPermission
     revoke: RevokePermission
-    def __init__(self, user: _Optional[str] = ..., add: _Optional[_Union[AddUser, _Mapping]] = ..., password: _Optional[str] = ..., remove: bool = ..., grant: _Optional[_Union[GrantPermission, _Mapping]] = ..., revoke: _Optional[_Union[RevokePermission, _Mapping]] = ...) -> None: ...
+    def __init__(self, user: _Optional[str] = ..., add: _Optional[_Union[AddUser, _Mapping]] = ..., password: _Optional[str] = ..., remove: _Optional[bool] = ..., grant: _Optional[_Union[GrantPermission, _Mapping]] = ..., revoke: _Optional[_Union[RevokePermission, _Mapping]] = ...) -> None: ...
 
 class AddUser(_message.Message):
     __slots__ = ("password", "role")
@@ -135,7 +135,7 @@ class ExportUsersRequest(_message.Message):
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     stale: bool
     member: str
-    def __init__(self, stale: bool = ..., member: _Optional[str] = ...) -> None: ...
+    def __init__(self, stale: _Optional[bool] = ..., member: _Optional[str] = ...) -> None: ...
 
 class ExportUsersResponse(_message.Message):
     __slots__ = ("accounts",)

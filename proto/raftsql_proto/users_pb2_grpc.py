@@ -5,7 +5,7 @@ import warnings
 
 from raftsql_proto import users_pb2 as raftsql__proto_dot_users__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class UsersStub(object):
+class UsersStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -66,7 +66,7 @@ class UsersStub(object):
                 _registered_method=True)
 
 
-class UsersServicer(object):
+class UsersServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Challenge(self, request, context):

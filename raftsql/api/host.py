@@ -1,7 +1,5 @@
 """What the HTTP API and the console use of the node that serves them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from raftsql.api.status import NodeStatus

@@ -1,7 +1,5 @@
 """Hides the parts of a node's status that only admins may see."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 _ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})

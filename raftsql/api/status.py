@@ -3,8 +3,6 @@
 `NodeStatus` is the single source for `raftsql status`, the console and most metrics.
 """
 
-from __future__ import annotations
-
 import os
 from datetime import datetime
 from typing import Any, Final

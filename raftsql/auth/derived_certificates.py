@@ -6,8 +6,6 @@ derives the same certificate authority from the secret, and issues itself a cert
 Only a holder of the secret can present a certificate that the other nodes accept.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 from datetime import UTC, datetime

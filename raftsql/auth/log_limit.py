@@ -3,8 +3,6 @@
 The limit prevents a client from filling the disk.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Final
 

@@ -5,8 +5,6 @@ attacker who fills a data structure must not be able to disable a protection or 
 out.
 """
 
-from __future__ import annotations
-
 import bisect
 import hmac
 import secrets
@@ -14,7 +12,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import IPv6Address, IPv6Network
-from typing import Final, TypeAlias
+from typing import Final
 
 CHALLENGE_SECONDS: Final = 30.0
 """Maximum time between a challenge and its proof."""
@@ -116,7 +114,7 @@ class _Failures:
     free_at: float = 0.0
 
 
-Attempt: TypeAlias = tuple[str, str]
+type Attempt = tuple[str, str]
 """A user name, and the result of `network_of` for the client that attempts the login."""
 
 

@@ -4,20 +4,16 @@ gRPC and HTTP clients send their password with every request, and verifying a pa
 takes a tenth of a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 MAX_PASSWORDS: Final = 1_000
 
 
-class PasswordCache(Generic[T]):
+class PasswordCache[T]:
     """Maps a keyed hash of credentials to the result of their successful login."""
 
     def __init__(

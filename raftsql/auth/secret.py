@@ -5,8 +5,6 @@ verifiers in the database. The secret is stored only in a file on each node. Som
 database, snapshot or backup therefore can't impersonate a node or a user.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import secrets

@@ -4,23 +4,19 @@ The files are checked before each handshake, so rotating a certificate needs no 
 files are invalid, the node keeps using the old certificate and logs a warning.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import grpc
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from raftsql.util.shortages import is_shortage
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftsql.auth")
 
@@ -225,7 +221,7 @@ def _hosts_in(path: Path) -> str:
     return ", ".join(str(name.value) for name in names)
 
 
-def _of_file(path: Path, read: Callable[[Path], T]) -> T:
+def _of_file[T](path: Path, read: Callable[[Path], T]) -> T:
     try:
         return read(path)
     except OSError as error:
@@ -281,7 +277,7 @@ def _parse(content: bytes) -> list[x509.Certificate]:
 def _issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

@@ -20,15 +20,13 @@ The verifiers are encrypted with a key that is derived from the cluster secret. 
 that key encrypted with the archive key, so that a restore doesn't need the secret.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 import re
 import zlib
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -113,7 +111,7 @@ class Marker(NamedTuple):
     size_bytes: int
 
 
-ArchiveFile: TypeAlias = BaseBackup | ArchiveSegment | Marker
+type ArchiveFile = BaseBackup | ArchiveSegment | Marker
 
 
 def is_own(file: ArchiveFile, history: Lineage) -> bool:

@@ -12,8 +12,6 @@ A leader that finds another history uploads a conflict marker, which the other l
 Both keep archiving, because neither can know which one is the copy, but neither deletes anything.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import posixpath

@@ -8,8 +8,6 @@ To verify the cluster, the leader proposes an entry at which every node computes
 database. The report lists the nodes that differ from the majority and those that did not respond.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter
@@ -104,9 +102,7 @@ class Backups:
                         f" {STALL_SECONDS:g} s"
                     )
 
-    async def _parts(
-        self, job: _Job, origin: BackupOrigin
-    ) -> AsyncGenerator[admin_pb2.BackupPart, None]:
+    async def _parts(self, job: _Job, origin: BackupOrigin) -> AsyncGenerator[admin_pb2.BackupPart]:
         copying = asyncio.create_task(job.thread.run(lambda: job.open_copy(origin)))
         try:
             while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:

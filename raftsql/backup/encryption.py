@@ -8,8 +8,6 @@ age detects a truncated or modified file, but it does not prove who wrote the fi
 can encrypt to a public key. `signing.py` provides that proof for the archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import IO, Final

@@ -5,8 +5,6 @@ name alone whether the file belongs to that history, even across gaps. Markers c
 are never encrypted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property

@@ -12,8 +12,6 @@ Only a file's signed name says where it belongs in the log. A restore lists ever
 file in the wrong one can neither cause a gap nor hide one.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Lists the writes in an archive, which helps an operator to find the entry before a mistake."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterable, Iterator

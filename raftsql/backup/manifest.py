@@ -5,8 +5,6 @@ directory without a manifest is unusable. The manifest lists each database with 
 file, and with its users. It contains password verifiers, so it is encrypted like the other files.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

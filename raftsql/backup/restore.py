@@ -9,15 +9,13 @@ every other member that is making progress. No stage has a deadline.
 A client may be unable to reach the leader, so a follower relays a restore without storing the file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import grpc
 
@@ -45,8 +43,6 @@ from raftsql.util.threads import JobThread
 from raftsql_common.stored_types import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
-
-T = TypeVar("T")
 
 MAX_PART_BYTES: Final = 1 << 20
 
@@ -140,7 +136,7 @@ class Restores:
             if not is_proposed:  # The cleanup runs after the thread's current job.
                 self._thread.submit(upload.abandon)
 
-    async def _while_leading(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _while_leading[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for work, and abort if this node loses leadership. Without a majority, or with a
         disk that hangs, the work might never finish."""
         task = asyncio.create_task(work)

@@ -1,7 +1,5 @@
 """Deletes the archive's expired files, and notices if something else deletes a base backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

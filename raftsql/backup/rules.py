@@ -17,8 +17,6 @@ period, and deletes everything before it. The invariant implies five exceptions:
    no marker expires because of its age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise

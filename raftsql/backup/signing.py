@@ -19,8 +19,6 @@ Each database signs with its own key, which is derived from the archive key and 
 The files of one database therefore can't pose as those of another.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import posixpath

@@ -1,11 +1,9 @@
 """The subcommands of `raftsql`, and helpers for declaring their arguments."""
 
-from __future__ import annotations
-
 from argparse import SUPPRESS, ArgumentParser
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-Flags: TypeAlias = dict[str, dict[str, Any]]
+type Flags = dict[str, dict[str, Any]]
 """Command-line arguments by name, with the keyword arguments for `add_argument`."""
 
 

@@ -8,8 +8,6 @@ A database that can't be copied doesn't stop the others. The manifest records it
 backup never overwrites a complete one, and goes to a subdirectory instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import fcntl

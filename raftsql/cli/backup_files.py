@@ -1,7 +1,5 @@
 """Writing and reading backup files, for one database or for all of them."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -9,8 +9,6 @@ No command overwrites a private key. Renewal keeps the node's key, so that the o
 only one file on the node.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import secrets
@@ -105,7 +103,7 @@ def _renew(options: argparse.Namespace) -> None:
     current = _read_certificate(path)
     try:
         current.verify_directly_issued_by(authority.certificate)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         raise CommandError(
             f"{path} was issued by a different CA. Delete its directory, and run"
             " `raftsql cert create-node`"
@@ -128,7 +126,7 @@ def _read_authority(directory: Path) -> KeyPair:
     certificate = _read_certificate(certificate_path)
     try:
         key = load_pem_private_key(key_path.read_bytes(), password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CommandError(

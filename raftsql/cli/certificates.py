@@ -1,7 +1,5 @@
 """Creates the X.509 certificates for `raftsql cert` and `raftsql up --tls`."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

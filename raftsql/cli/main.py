@@ -4,8 +4,6 @@ If the first argument names a subcommand, that subcommand runs. Otherwise the SQ
 module of a subcommand is imported on demand, so that `raftsql -c 'SELECT 1'` starts quickly.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import gc
@@ -209,7 +207,7 @@ def _unknown_command(word: str) -> str:
         )
     try:
         socket.getaddrinfo(word, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         hint = _HINTS.get(word, "`raftsql --help` lists the commands")
         return f"unknown command or host {word!r}; {hint}"
     return ""

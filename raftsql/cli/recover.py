@@ -8,8 +8,6 @@ clusters. The command therefore explains what may be lost, and changes nothing w
 The other databases are recovered before `main`, so an interrupted command can be repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import ExitStack

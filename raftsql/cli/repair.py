@@ -1,7 +1,5 @@
 """`raftsql repair`: shows where nodes are stuck, and lets an operator choose whose data to keep."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

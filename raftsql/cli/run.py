@@ -6,8 +6,6 @@ alive, and stops the command if a redirected path is written as a local database
 user which SQLite files were not redirected, and that deleting a placeholder has deleted no data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

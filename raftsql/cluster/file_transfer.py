@@ -9,8 +9,6 @@ at the last offset. Each transfer uses a separate connection, to avoid delaying 
 that waits for a copy or a transfer has no deadline, and the other node reports its progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine

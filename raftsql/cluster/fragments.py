@@ -6,8 +6,6 @@ valid Raft message, so it postpones the follower's election, and the response sh
 the follower is alive. The Raft core knows nothing about fragments, and an entry may have any size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -9,14 +9,12 @@ A recovered node may be a copy, so it can't give the old members its address. Th
 removal only if they find it at an address that they already have, where it has replaced a member.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from raftsql.net.dialer import Dialer, Unreachable, UntrustedPeer
 from raftsql.raft.membership import Membership
@@ -26,7 +24,6 @@ from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.cluster")
 
-T = TypeVar("T")
 
 PROTOCOL = 1
 """The version of the peer protocol. Nodes with different versions reject each other."""
@@ -182,7 +179,7 @@ async def join(
     return await _call(me, address, "Join", request, seconds)
 
 
-async def unless_rejected(call: Awaitable[T | None]) -> T | None:
+async def unless_rejected[T](call: Awaitable[T | None]) -> T | None:
     """Return a node's response, or None if the node is unreachable or untrusted."""
     try:
         return await call

@@ -3,8 +3,6 @@
 Every method except Introduce validates the caller's handshake first. See `handshake`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

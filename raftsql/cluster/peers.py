@@ -6,8 +6,6 @@ different address, the link uses the reported address. Without this rule, a clus
 moved at the same time could not elect a leader to update the addresses in the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

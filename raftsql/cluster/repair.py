@@ -3,8 +3,6 @@
 `replica/repair/rules.py` describes how the nodes act on that choice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

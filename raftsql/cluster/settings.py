@@ -1,7 +1,5 @@
 """The settings with which a node finds its cluster and describes itself to the other members."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol

@@ -7,8 +7,6 @@ that is too old for the cluster version stops before the entry that raises the v
 See docs/decisions/0030-rolling-upgrades.md.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from functools import partial

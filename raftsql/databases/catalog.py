@@ -9,8 +9,6 @@ may have lost it. For the same reason, a creation that looks interrupted may hav
 the directory of an abandoned database is only moved aside.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import count

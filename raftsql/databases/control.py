@@ -4,8 +4,6 @@ A child reads `StartChild` from its standard input. All other messages use a soc
 socket closes, the other process has exited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Mapping

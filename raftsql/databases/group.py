@@ -5,8 +5,6 @@ that view only tells the leader when to look. The leader then reads `main` throu
 acts only if it still leads in the same term. An old state can therefore never undo a newer one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

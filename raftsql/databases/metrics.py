@@ -4,8 +4,6 @@ Each process renders and labels its own metrics. The host only regroups the text
 Prometheus format requires the samples of a family to be adjacent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

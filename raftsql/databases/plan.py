@@ -5,8 +5,6 @@ node ID. The two node IDs are normally equal. If a host has lost the database's 
 member has forgotten its votes, so the host joins again with a new identity and a new node ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from itertools import count
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ budget, and `WANTS_BODY` makes the host read the body. No request changes data b
 whole body, so the host knows whether a failed request may have written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

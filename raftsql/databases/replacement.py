@@ -5,8 +5,6 @@ remove`, and the node then joins as a learner with a new ID. The node never gets
 identity or vote.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

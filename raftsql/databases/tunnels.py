@@ -11,8 +11,6 @@ The request precedes TLS, so the network can change it. Everyone therefore names
 inside TLS: a client sends its name, and a node presents a proof that only this database accepts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
@@ -90,7 +88,7 @@ def receive_socket(host: socket.socket) -> tuple[socket.socket, Any, PortKind | 
     """Accept a connection from the host. Return its socket, its client's address and its kind."""
     try:
         (kind,), (descriptor,), _, _ = socket.recv_fds(host, 1, 1)
-    except (OSError, ValueError):  # For example, this process has too many open files.
+    except OSError, ValueError:  # For example, this process has too many open files.
         return None
     accepted = socket.socket(fileno=descriptor)
     if not kind:
@@ -124,7 +122,7 @@ class TunnelDialer(Dialer):
                 (await self._open(located)).close()
         except _NotRunning:
             return Probe.REFUSED
-        except (TimeoutError, socket.gaierror, ValueError):
+        except TimeoutError, socket.gaierror, ValueError:
             return Probe.UNKNOWN
         except OSError:  # The host has exited only if all of its addresses refuse.
             is_down = await super().probe(address) is Probe.REFUSED
@@ -141,7 +139,7 @@ class TunnelDialer(Dialer):
             writer.write(routing.request(self._target))
             try:
                 route = Route.parse(await reader.readuntil(routing.END))
-            except (EOFError, asyncio.LimitOverrunError):
+            except EOFError, asyncio.LimitOverrunError:
                 route = None
             if route is Route.NOT_RUNNING:
                 raise _NotRunning("the database's process is not running")

@@ -1,7 +1,5 @@
 """The host's additions to its HTTP ports: /db/NAME/, and the metrics of all databases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial
@@ -117,5 +115,5 @@ async def _child_metrics(child: Child) -> str:
     try:
         async with asyncio.timeout(SCRAPE_SECONDS):
             return await child.request(control.Metrics())
-    except (CallRejected, TimeoutError):
+    except CallRejected, TimeoutError:
         return labeled(DOWN, child.entry.name)

@@ -9,8 +9,6 @@ The hook does not report rollbacks of statements, savepoints or transactions. SQ
 rollbacks to virtual tables, so the recorder also registers itself as an empty virtual table.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import groupby, pairwise
 from operator import itemgetter

@@ -11,8 +11,6 @@ Any other error, including SQLITE_CORRUPT, may have been caused by valid SQL, an
 on every node. Such an error fails the statement, which is rolled back and never logged.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from traceback import walk_tb
 from typing import Final

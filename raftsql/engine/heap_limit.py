@@ -4,15 +4,11 @@ Some C code crashes if an allocation fails, and has to run without the limit. A 
 threads from setting or restoring the limit in the meantime.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import apsw
-
-T = TypeVar("T")
 
 _lock: Final = threading.Lock()
 
@@ -28,7 +24,7 @@ def set_limit(max_bytes: int) -> None:
         is_set = max_bytes > 0
 
 
-def without_limit(call: Callable[[], T]) -> T:
+def without_limit[T](call: Callable[[], T]) -> T:
     """Run `call` without the limit. The call must be short, and need a bounded amount of memory."""
     with _lock:
         limit = apsw.hard_heap_limit(0)

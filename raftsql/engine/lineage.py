@@ -6,8 +6,6 @@ the leader's *timeline*, and the database records where each earlier timeline ha
 that contain a timeline are equal up to the earlier of its two ends.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

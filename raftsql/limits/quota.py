@@ -17,23 +17,19 @@ are processes, sessions are replicated, and a login outlives its connections.
 A forwarded request is charged to its user on both the follower and the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
 from raftsql.auth.authenticator import Caller, CallRejected
 from raftsql.sql.access import share_left
 from raftsql.util.threads import JobThread
-
-T = TypeVar("T")
 
 NODE_BYTES: Final = 512 << 20
 """The memory that a node provides for the work of all its users."""
@@ -130,7 +126,7 @@ class Quota:
         self.used -= size
         self._node.used -= size
 
-    async def in_thread(self, job: Callable[[], T]) -> T:
+    async def in_thread[T](self, job: Callable[[], T]) -> T:
         """Run a slow job in a thread, after this user's earlier jobs, and return its result.
 
         A job can't be interrupted, so it keeps the user's thread even if the caller is canceled.

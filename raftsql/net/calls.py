@@ -8,12 +8,10 @@ administrative call, the node sends a token of the original user, and the leader
 user.
 """
 
-from __future__ import annotations
-
 import base64
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 import grpc
 from google.protobuf.json_format import MessageToDict
@@ -34,7 +32,7 @@ from raftsql.sql.access import Role
 from raftsql_common import routing
 from raftsql_proto import databases_pb2, peers_pb2
 
-Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
+type Context = grpc.aio.ServicerContext[Any, Any]
 
 STATUS: Final = "/raftsql.v1.Admin/Status"
 

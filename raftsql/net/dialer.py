@@ -5,8 +5,6 @@ with certificates derived from the cluster secret. A node therefore never sends 
 data to a process that merely listens on another node's port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -14,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import Enum
 from itertools import starmap
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 import grpc
@@ -25,8 +23,6 @@ from raftsql.auth.tls import Certificates
 from raftsql.net.lookup import look_up
 from raftsql_driver.network import dial
 from raftsql_proto.peers_pb2_grpc import PeersStub
-
-P = TypeVar("P", bound=asyncio.Protocol)
 
 Options = tuple[tuple[str, int | str], ...]
 Metadata = tuple[tuple[str, str], ...]
@@ -135,7 +131,9 @@ class Dialer:
         """Return the target and the additional options of a channel to a node."""
         return located, {}
 
-    async def connect(self, address: str, protocol_factory: Callable[[], P]) -> P:
+    async def connect[P: asyncio.Protocol](
+        self, address: str, protocol_factory: Callable[[], P]
+    ) -> P:
         """Open a connection to a node for the driver's protocol, and return the protocol instance.
         Raises OSError."""
         located = await self._locate(address)
@@ -232,7 +230,7 @@ async def probe(address: str) -> Probe:
     """Try to connect to every IP address of a host. Return REFUSED only if all of them refuse."""
     try:
         addresses = await look_up(*host_and_port(address))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Probe.UNKNOWN
     results = set(await asyncio.gather(*starmap(_probe_address, addresses)))
     if Probe.OPEN in results:

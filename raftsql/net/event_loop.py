@@ -6,15 +6,13 @@ iterations, the socket fills up and blocks the thread. Linux wakes it only after
 have been read. For that many iterations, the node would send and receive no Raft message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVarTuple
+from typing import Any, Final
 
 try:
     from uvloop import Loop
@@ -23,7 +21,6 @@ except ImportError:
 
 log = logging.getLogger("raftsql.net")
 
-Ts = TypeVarTuple("Ts")
 
 _GRPC_CALLBACK: Final = "PollerCompletionQueue._handle_events"
 """grpcio doesn't expose its socket, so the loop recognizes it by this callback."""
@@ -34,7 +31,7 @@ class EventLoop(Loop):
 
     has_grpc_socket = False
 
-    def add_reader(self, fd: Any, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
+    def add_reader[*Ts](self, fd: Any, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
         if isinstance(callback, partial) and callback.func.__qualname__ == _GRPC_CALLBACK:
             self.has_grpc_socket = True
             super().add_reader(fd, _wake_once, fd, callback)

@@ -11,8 +11,6 @@ body, and ends. Input is passed to uvicorn only between requests or when the app
 the body, so a request is authenticated before its body is parsed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -6,8 +6,6 @@ is unacknowledged, Linux instead retransmits it for about 15 minutes, so the nod
 itself. `TCP_USER_TIMEOUT` is unsuitable, because it also drops a live client that reads slowly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Final

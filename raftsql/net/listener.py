@@ -12,8 +12,6 @@ A connection is limited by the node's `GuestBudget` until its protocol calls
 `AcceptedConnection.mark_authenticated`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging
@@ -69,9 +67,9 @@ TlsSource = Callable[[], ssl.SSLContext]
 """A callback that returns the current TLS context. The callback runs for each connection, because
 certificates can be rotated."""
 
-ProtocolFactory = Callable[["AcceptedConnection"], asyncio.Protocol]
+type ProtocolFactory = Callable[[AcceptedConnection], asyncio.Protocol]
 
-ProtocolChooser = Callable[["AcceptedConnection", bytes], asyncio.Protocol | None]
+type ProtocolChooser = Callable[[AcceptedConnection, bytes], asyncio.Protocol | None]
 """A callback that returns the protocol for a connection that begins with the given bytes, or None
 if it needs more bytes."""
 

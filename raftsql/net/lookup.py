@@ -7,8 +7,6 @@ It has its own thread, because slow lookups would queue up in the event loop's s
 Callers that need the same name at the same time share a lookup. No result is kept.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 from typing import Any, Final

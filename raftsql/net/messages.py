@@ -4,9 +4,7 @@ A report has the same field names as its message, so the conversion needs no lis
 inverse is `raftsql_shell.messages.to_dict`.
 """
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf.json_format import ParseDict
@@ -14,10 +12,8 @@ from google.protobuf.message import Message
 
 from raftsql_proto import users_pb2
 
-M = TypeVar("M", bound=Message)
 
-
-def to_message(kind: type[M], report: object) -> M:
+def to_message[M: Message](kind: type[M], report: object) -> M:
     """Convert `report`, a dict or a struct, to a protobuf message of the class `kind`.
 
     A value of None leaves the field unset. The report specifies an enum value by the last word of

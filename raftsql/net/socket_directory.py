@@ -5,8 +5,6 @@ bytes. A process that is killed can't remove its directory. It therefore holds a
 directory while it runs, and any node may remove a directory that is no longer locked.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -6,8 +6,6 @@ unauthenticated connections also covers handshakes and decryption. The `ssl` mod
 TLS protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

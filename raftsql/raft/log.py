@@ -20,8 +20,6 @@ Five indexes describe the state of the log:
 Invariants: base <= applied <= committed <= last, and applied <= stored <= last.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 

@@ -13,8 +13,6 @@ promoted after it has caught up, so adding a node never reduces availability. Th
 members are kept permanently, so that no ID is reused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import cached_property
 from typing import assert_never

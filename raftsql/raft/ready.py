@@ -18,8 +18,6 @@ The caller may take the next `Ready` before this work has finished. Any input th
 The caller also calls `check_fitness` and `limit_memory` about ten times per second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple

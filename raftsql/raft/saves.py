@@ -5,8 +5,6 @@ crash could make the node vote twice in a term, or lose an entry that the leader
 node keeps running while its disk writes, so it holds each such message until the save completes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

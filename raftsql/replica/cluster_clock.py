@@ -6,8 +6,6 @@ clock with the median of all nodes' clocks. If the difference exceeds a toleranc
 median instead, advanced by its monotonic clock.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

@@ -5,20 +5,16 @@ event loop would delay heartbeats. The caller therefore declares whether each jo
 completion callback never runs before `submit` has returned.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Lock
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from raftsql.util.threads import start_daemon
 
-T = TypeVar("T")
-
-Job = tuple[Callable[[], Any], Callable[[Any], None], "Lock | None"]
+type Job = tuple[Callable[[], Any], Callable[[Any], None], Lock | None]
 """A job, its callback, and a lock if the event loop waits for the result.
 
 If the thread acquires that lock, it hands the result over directly. If the event loop acquires the
@@ -63,7 +59,7 @@ class SerialExecutor:
         """Whether no job is running or queued."""
         return not self._queued
 
-    def submit(
+    def submit[T](
         self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
     ) -> T | None:
         """Run `job`, either immediately or in the executor's thread.
@@ -87,7 +83,7 @@ class SerialExecutor:
         self._jobs.put((job, done, None))
         return None
 
-    def submit_and_wait(
+    def submit_and_wait[T](
         self, job: Callable[[], T], done: Callable[[T], None], seconds: float
     ) -> T | None:
         """Run `job` in the thread, and block for up to `seconds` to return its result.
@@ -113,7 +109,7 @@ class SerialExecutor:
         self._queued += 1
         self._jobs.put((partial(_raise, error), lambda _: None, None))
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Run a job in the thread and return its result.
 
         After a failure or `cancel`, this coroutine never returns.

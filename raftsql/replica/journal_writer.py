@@ -6,8 +6,6 @@ save. A leader with followers doesn't wait, because it must replicate the entrie
 See docs/internals/runtime.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

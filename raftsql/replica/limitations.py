@@ -1,7 +1,5 @@
 """What keeps a replica from serving, and how that is expressed to the Raft core and to people."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

@@ -14,8 +14,6 @@ A reader's read view prevents SQLite from restarting the WAL. The node limits th
 See docs/decisions/0031-local-reads.md.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -4,8 +4,6 @@ This module records durations and event counts. Gauges are read from the node wh
 requested.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 

@@ -6,8 +6,6 @@ costs the clients nothing until it closes the write lock. If it fails after that
 the next attempt doubles.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

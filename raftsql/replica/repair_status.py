@@ -1,7 +1,5 @@
 """What a node reports to the other nodes about the health of its database."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple

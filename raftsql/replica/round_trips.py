@@ -1,7 +1,5 @@
 """What a leader concludes from the round trips of its heartbeats."""
 
-from __future__ import annotations
-
 from raftsql.raft.interface import NodeView
 from raftsql.raft.membership import majority
 

@@ -1,7 +1,5 @@
 """The expiry of idle write sessions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftsql.replica.replica import Replica

@@ -3,8 +3,6 @@
 `cluster/peers.py` and `cluster/file_transfer.py` implement them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 

@@ -16,8 +16,6 @@ A `VacuumRound` performs no I/O. Its caller asks the `peers`, passes their respo
 carries out the step that it returns, until that step is `Finish`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final, NamedTuple

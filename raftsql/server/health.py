@@ -8,8 +8,6 @@ The problems make the status `degraded`. They don't affect `/readyz`, because th
 all nodes at once.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ and the log reports the counts as soon as it can be written again. Audit records
 limit, so that ordinary lines can't displace them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

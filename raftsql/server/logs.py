@@ -4,8 +4,6 @@ The log goes to standard error as text or JSON, and every line includes the node
 The exit message describes the failure and tells the operator what to do next.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -5,8 +5,6 @@ workers use at most (`max_read_workers` + 1) * `max_read_memory_bytes`, so the d
 product within three quarters of the limit. The rest is for the node's own process.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ from the node's status. A metric that has no value is omitted. For example, a no
 archive does not report the age of the archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 

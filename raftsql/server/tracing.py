@@ -3,8 +3,6 @@
 OpenTelemetry is an optional dependency, and is imported only if tracing is enabled.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping

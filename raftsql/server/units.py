@@ -1,7 +1,5 @@
 """Sizes and durations with units, such as `512MB` and `2s`, as the settings accept them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

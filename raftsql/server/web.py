@@ -4,8 +4,6 @@ The server runs on the node's event loop, so a response from /livez proves that 
 blocked. The node's listener accepts the connections, and uvicorn only parses and responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

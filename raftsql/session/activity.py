@@ -4,8 +4,6 @@ Requests record nothing for this purpose. `ActivityMonitor` reads the streams' o
 operator asks, and samples the write lock a few times per second.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator
 from enum import StrEnum

@@ -5,8 +5,6 @@ allowed. Parsing SQL is slow, so validation results are cached by statement, and
 validated in a thread.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from threading import Thread
 

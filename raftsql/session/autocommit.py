@@ -6,8 +6,6 @@ wait while the node can't serve. PRAGMAs that set an option of the connection ar
 writes. The client keeps those options and sends them with every request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ this node or on the leader. A cursor lasts as long as its connection. If its rea
 grow, `replica/checkpoints/rules.py` decides when to store its rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

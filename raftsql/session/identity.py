@@ -5,8 +5,6 @@ user may be removed or get a new password in the meantime. A stream from another
 requests of that node's clients, so each forwarded request specifies a user.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from raftsql.auth.authenticator import Authenticator, AuthError, Caller

@@ -5,8 +5,6 @@ No socket is involved, so frames are passed without encoding. The caller has alr
 authenticated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

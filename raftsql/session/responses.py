@@ -5,8 +5,6 @@ responses, the queue grows and the node applies backpressure by no longer readin
 requests. While the client isn't reading, the queue is charged to its user's quota.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

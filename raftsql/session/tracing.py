@@ -1,7 +1,5 @@
 """OpenTelemetry spans for requests that carry a trace context. Other requests are not traced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import perf_counter, perf_counter_ns, time_ns
 from typing import Final

@@ -12,8 +12,6 @@ A transaction is charged to its user's quota until the stream forgets it: at a R
 response to a COMMIT that has ended it, or when the stream closes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Responds to a client's VACUUM. `replica/vacuum_round.py` describes the protocol."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftsql.engine.files.vacuum import index_in

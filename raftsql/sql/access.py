@@ -9,8 +9,6 @@ Changing the schema requires the `write` role. Views and triggers confer no perm
 needs permission for every table that a view or trigger accesses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import IntEnum

@@ -5,8 +5,6 @@ enforce these lists. Tests fail if the SQLite in use has a function or module th
 so each new SQLite release is reviewed before it is shipped.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftsql_common.stored_types import PRAGMA_SETTINGS

@@ -12,8 +12,6 @@ The rewrite works on tokens and leaves all other text unchanged. It supports VAL
 parameter style, except for a mix of numbered parameters (`?1`) and other styles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -10,8 +10,6 @@ a large stack for those (`replica/write_queue/writer_executor.py`), and a query 
 worker process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass

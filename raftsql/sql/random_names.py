@@ -12,8 +12,6 @@ The checks use tokens, because they must also work for statements that sqlglot c
 don't know the schema, so they assume that every `*` has duplicates.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ that sqlglot cannot parse. They therefore use tokens instead of a syntax tree. T
 because SQLite's grammar allows a table name in only a few places.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

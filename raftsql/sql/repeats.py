@@ -12,8 +12,6 @@ names. The search needs no tokens: a repeat has no comment markers or line break
 and parentheses are paired. If it starts inside a string or a comment, it therefore ends in one.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

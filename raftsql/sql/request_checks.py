@@ -4,10 +4,8 @@ Applications repeat the same few statements, so validation results are cached. A
 a 64-bit integer, a double, text, bytes or NULL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -162,8 +160,6 @@ def _with_original_positions(validation: ValidationResult, short: Shortened) -> 
             return validation
 
 
-T = TypeVar("T")
-
 MIN_INTEGER: Final = -(1 << 63)
 
 MAX_INTEGER: Final = (1 << 63) - 1
@@ -307,7 +303,7 @@ def _check_value_count(body: bytes) -> None:
 _DECODE_ERRORS: Final = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 
 
-def _validating_decoder(
+def _validating_decoder[T](
     constrained: Any,
     exact: Callable[[bytes], T],
     rows_of: Callable[[T], Iterable[tuple[str, Parameters]]],

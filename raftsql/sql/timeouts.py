@@ -10,8 +10,6 @@ The server's settings are the defaults. A connection sends its own values with e
 `deadline_ms`, which only says when the client stops waiting for the response.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftsql_common.request_options import Timeouts

@@ -17,8 +17,6 @@ Parsing the shape has several advantages:
 The tree is never turned back into SQL. See docs/decisions/0007-sql-validation.md.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable, Iterator

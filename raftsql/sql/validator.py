@@ -15,8 +15,6 @@ statement uses. In addition, sqlglot cannot parse every valid statement. SQLite'
 allowlist when the leader compiles the statement.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import zip_longest
 from typing import Final

@@ -11,8 +11,6 @@ StorageError
 `-- DataDirError         the directory is unusable or belongs to another node: choose another
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -12,8 +12,6 @@ A metadata file has one line of JSON and one line with its CRC-32C. It is replac
 the old contents stay valid until the new contents are durable.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json
@@ -75,7 +73,7 @@ class File:
         """Return whether `path` still leads to this file."""
         try:
             return os.path.samestat(os.fstat(self._descriptor), path.stat())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def close(self) -> None:

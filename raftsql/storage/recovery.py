@@ -14,8 +14,6 @@ unacknowledged. This gives two rules:
 See docs/decisions/0002-torn-writes-and-corruption.md for the reasoning and its limits.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

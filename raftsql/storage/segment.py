@@ -21,8 +21,6 @@ write is never mistaken for a batch. A header never crosses a sector boundary, s
 leaves either the whole header or only zeros (docs/decisions/0002-torn-writes-and-corruption.md).
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The wall clock, the time zone, and waiting for a condition."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -3,8 +3,6 @@
 The buckets are powers of two in microseconds, so the bucket for a duration is its bit length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

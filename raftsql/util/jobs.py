@@ -8,8 +8,6 @@ A task that serves one request or connection is either awaited, or started with 
 `tools/check_tasks.py` rejects all other tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -17,13 +15,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import chain, repeat
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftsql.util.shortages import is_shortage
 
 log = logging.getLogger("raftsql.jobs")
 
-T = TypeVar("T")
 
 MIN_BACKOFF_SECONDS = 0.1
 MAX_BACKOFF_SECONDS = 10.0
@@ -230,7 +227,7 @@ _spawned: Final[set[asyncio.Task[Any]]] = set()
 """The event loop keeps only weak references to tasks."""
 
 
-def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task that needs no retry and need not be awaited. Its exception is logged."""
     task = asyncio.create_task(work)
     _spawned.add(task)

@@ -4,14 +4,10 @@ Such work has no deadline, because every deadline is too short for some database
 progress in a phrase such as "receiving the file (4,096 bytes)", and fails if that stops changing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 REPORT_SECONDS: Final = 0.5
 
@@ -34,7 +30,7 @@ async def reports(work: asyncio.Future[Any], progress: Callable[[], str]) -> Asy
         work.cancel()
 
 
-async def unless_stalled(
+async def unless_stalled[T](
     who: str, work: Awaitable[T], progress: Callable[[], str], limit: float
 ) -> T:
     """Return the result of `work`, or raise Stalled if `progress()` says nothing new for `limit`

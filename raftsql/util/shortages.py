@@ -4,15 +4,11 @@ Most work just fails and is retried. The journal and the writer can't fail witho
 node, so they wait for a descriptor. To the cluster, that looks like a slow disk.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 MAX_WAIT_SECONDS: Final = 20.0
 """Maximum wait for a descriptor. Only a restart helps a process that has leaked all of them."""
@@ -27,7 +23,7 @@ def is_shortage(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno in (*_NO_DESCRIPTOR, errno.EAGAIN)
 
 
-def with_descriptor(opener: Callable[..., T], *arguments: object) -> T:
+def with_descriptor[T](opener: Callable[..., T], *arguments: object) -> T:
     """Call a function that opens a file, and repeat the call while no descriptor is free."""
     for _ in range(round(MAX_WAIT_SECONDS / RETRY_SECONDS)):
         try:

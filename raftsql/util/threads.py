@@ -1,7 +1,5 @@
 """Threads for blocking work that must not run in the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging
@@ -11,11 +9,10 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 log = logging.getLogger("raftsql.threads")
 
-T = TypeVar("T")
 
 _MIN_STACK_BYTES: Final = 8 << 20
 
@@ -37,7 +34,7 @@ def start_daemon(name: str, target: Callable[[], None], stack_bytes: int) -> thr
                 threading.stack_size(stack_bytes)
                 thread.start()
                 return thread
-            except (RuntimeError, ValueError):
+            except RuntimeError, ValueError:
                 if stack_bytes <= _MIN_STACK_BYTES:
                     raise
             finally:
@@ -46,7 +43,7 @@ def start_daemon(name: str, target: Callable[[], None], stack_bytes: int) -> thr
         stack_bytes //= 2
 
 
-def call_with_stack(name: str, job: Callable[[], T], stack_bytes: int) -> T:
+def call_with_stack[T](name: str, job: Callable[[], T], stack_bytes: int) -> T:
     """Run `job` in a new thread with the given stack size, and return or raise its outcome."""
     outcome: Future[T] = Future()
     thread = start_daemon(name, partial(_resolve, outcome, job), stack_bytes)
@@ -56,7 +53,7 @@ def call_with_stack(name: str, job: Callable[[], T], stack_bytes: int) -> T:
         thread.join()  # After KeyboardInterrupt, the caller must not close what the job still uses.
 
 
-def call_interruptibly(job: Callable[[], T]) -> T:
+def call_interruptibly[T](job: Callable[[], T]) -> T:
     """Run a job that ignores signals. After KeyboardInterrupt, it runs until the process exits."""
     if threading.current_thread() is not threading.main_thread():
         return job()
@@ -84,7 +81,7 @@ class JobThread(ThreadPoolExecutor):
         finally:
             all_started.set()
 
-    async def run(self, job: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a job and return its result. Cancelling the caller doesn't stop the job."""
         return await asyncio.get_running_loop().run_in_executor(self, job, *arguments)
 
@@ -105,7 +102,7 @@ class DaemonThreads:
                 raise OSError(errno.EAGAIN, f"cannot start the {name} thread") from error
             weakref.finalize(self, self._queue.put, None)
 
-    async def run(self, job: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a job and return its result. Cancelling the caller doesn't stop the job."""
         outcome: Future[T] = Future()
         outcome.set_running_or_notify_cancel()
@@ -119,7 +116,7 @@ def _run_queue(queue: SimpleQueue[Callable[[], None] | None]) -> None:
         del job  # It may refer to the queue's owner.
 
 
-def _resolve(outcome: Future[T], job: Callable[[], T]) -> None:
+def _resolve[T](outcome: Future[T], job: Callable[[], T]) -> None:
     try:
         outcome.set_result(job())
     except BaseException as error:

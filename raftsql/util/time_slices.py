@@ -1,14 +1,10 @@
 """Runs long work on the event loop in small steps, so that heartbeats are sent on time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from time import perf_counter
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 SLICE_SECONDS: Final = 0.005
 """The length of a time slice. After running steps for this long, the event loop runs its other
@@ -46,7 +42,7 @@ class TimeSlices:
             self._is_active = True
             self._run_slice()
 
-    async def for_each(self, items: Iterable[T], action: Callable[[T], None]) -> None:
+    async def for_each[T](self, items: Iterable[T], action: Callable[[T], None]) -> None:
         """Call `action` for each item, one per step. Cancelling skips the remaining items."""
         remaining, done = iter(items), asyncio.get_running_loop().create_future()
 

@@ -4,8 +4,6 @@ A backup is written to a temporary file, verified against its digest, and then r
 the requested name is therefore always a complete backup.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ the operating system's root certificates, and the URL's `connect_timeout`. `conn
 driver's rule for choosing a node. A node's answer is its response to a health check.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import ssl

@@ -6,8 +6,6 @@ tables at its own level and at the enclosing levels. The columns of a common tab
 or of a subquery in FROM are inferred from its SELECT list.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import dropwhile, groupby, takewhile
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
@@ -163,7 +161,7 @@ class Analysis(NamedTuple):
     ctes: Sequence[str] = ()
 
 
-Tables: TypeAlias = dict[str, list[str]]
+type Tables = dict[str, list[str]]
 """Maps the lowercase name of each table and CTE to its columns."""
 
 _BEFORE_TABLE: Final = ("FROM", "JOIN", "INTO", "UPDATE", "TABLE", "REFERENCES", "VIEW")

@@ -4,8 +4,6 @@ Scripts ignore the settings in `shell.toml`, so that a script behaves the same f
 Favorites are available both at the prompt and in scripts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tomllib

@@ -4,8 +4,6 @@ A password in a URL on the command line is visible to other users of the machine
 shell history. So the URL may name only the user, and the password is read from the terminal.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from dataclasses import replace

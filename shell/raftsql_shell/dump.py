@@ -1,7 +1,5 @@
 """`.dump`: writes one snapshot of the database as a script that a cluster can load."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final

@@ -4,21 +4,19 @@ Each format is a generator that consumes batches of rows and yields chunks of te
 a limited number of rows, so it can stream a result of any size.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
 from raftsql_shell.statements import literal, quote_name
 
-Row: TypeAlias = tuple[Any, ...]
-Batches: TypeAlias = Iterator[list[Row]]
+type Row = tuple[Any, ...]
+type Batches = Iterator[list[Row]]
 
 
 @dataclass(slots=True)
@@ -489,7 +487,7 @@ def _literal_column(values: Sequence[Any]) -> list[str]:
     return list(map(literal, values))
 
 
-Format: TypeAlias = Callable[[Sequence[str], Batches, DisplayOptions], Iterator[str]]
+type Format = Callable[[Sequence[str], Batches, DisplayOptions], Iterator[str]]
 
 FORMATS: Final[dict[str, tuple[Format, str]]] = {
     "box": (partial(_grid, border=BOX), "Table with Unicode borders"),

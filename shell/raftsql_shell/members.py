@@ -1,15 +1,13 @@
 """The members table and the checks before a removal, for the shell and the admin commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raftsql_proto.responses import MemberDatabase, MemberStatus, StatusResponse
 from raftsql_shell.formats import Row
 from raftsql_shell.output import CommandError, confirm, pluralize
 
-Member: TypeAlias = MemberStatus
+type Member = MemberStatus
 
 MEMBER_COLUMNS: Final = (
     "node",

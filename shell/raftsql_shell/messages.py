@@ -4,8 +4,6 @@ protobuf's own JSON mapping doesn't suit scripts: it prints 64-bit integers as s
 fields that are not set.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf.message import Message

@@ -4,8 +4,6 @@ Results go to standard output, a pager, a file or another program. If the reader
 early, as `head` does, the shell stops fetching the result and reports no error.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

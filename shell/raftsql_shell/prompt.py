@@ -4,8 +4,6 @@ A background thread polls the connected node once per second. The status line sh
 events such as a leader change are printed above the prompt.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

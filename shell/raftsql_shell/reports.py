@@ -3,8 +3,6 @@
 This module doesn't import grpcio, so the shell can load its commands without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ The prompt, `-c`, `-f`, standard input and `.read` all use this code. They diffe
 of their input.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

@@ -6,8 +6,6 @@ also ends a statement, and selects vertical output. A line that starts with a do
 is a dot-command.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

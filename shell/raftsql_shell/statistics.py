@@ -1,11 +1,9 @@
 """The tables of statement statistics and of activity, for the shell and the admin commands."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftsql_proto.responses import (
     ActivityResponse,
@@ -18,7 +16,7 @@ from raftsql_shell.formats import Row
 from raftsql_shell.output import CommandError, pluralize
 from raftsql_shell.reports import describe_holder
 
-Report: TypeAlias = StatementsResponse | ResetStatementsResponse | ActivityResponse | UnlockResponse
+type Report = StatementsResponse | ResetStatementsResponse | ActivityResponse | UnlockResponse
 """A response that combines those of all nodes."""
 
 SORT_KEYS: Final = {

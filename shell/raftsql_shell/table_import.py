@@ -5,8 +5,6 @@ chunks. With `--atomic`, the whole file is imported in one transaction, which bl
 If an import fails, the error gives the line number and the number of rows that were imported.
 """
 
-from __future__ import annotations
-
 import binascii
 import csv
 import itertools
@@ -17,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, TypeAlias
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from raftsql_driver import errors
 from raftsql_shell.output import CommandError, pluralize
@@ -313,9 +311,9 @@ def _with_blobs(rows: NumberedRows, columns: dict[int, str]) -> NumberedRows:
 # File parsers. Files are decoded line by line, so that a decoding error has a line number.
 
 MAX_FIELD_BYTES: Final = 64 << 20
-NumberedRow: TypeAlias = tuple[int, list[Any]]
+type NumberedRow = tuple[int, list[Any]]
 """A tuple of the line number at which a row starts, and the row's values."""
-NumberedRows: TypeAlias = Iterator[NumberedRow]
+type NumberedRows = Iterator[NumberedRow]
 _KINDS: Final = {"csv": "csv", "tsv": "tsv", "tab": "tsv", "jsonl": "jsonl", "ndjson": "jsonl"}
 _ESCAPE: Final = re.compile(r"\\(.)")
 _UNESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
@@ -377,7 +375,7 @@ def _csv_rows(lines: Iterator[str], options: ImportOptions) -> NumberedRows:
 def _with_nulls(row: list[str], record: str, nulls: set[str | None]) -> list[Any]:
     """Replace the unquoted fields that are in `nulls` with None. `record` is the row's source text.
 
-    Before Python 3.13, `csv.reader` can't report whether a field was quoted.
+    `csv.QUOTE_NOTNULL` would recognize only empty fields, and not a marker such as `NULL`.
     """
     values: list[Any] = []
     position = 0
@@ -482,7 +480,7 @@ def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:
             return False  # SQLite would store a float, which loses digits.
         if not digits.isdigit() and not _is_exact(Decimal(value)):
             return False
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return False
     if _CODE.match(digits):
         return False

@@ -1,7 +1,5 @@
 """The status of a node before and after it joins a cluster, and its protobuf encoding."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any

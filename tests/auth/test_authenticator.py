@@ -1,7 +1,5 @@
 """Tests of authentication and authorization, with a fake clock and no network."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import urlsafe_b64encode

@@ -1,7 +1,5 @@
 """Tests of login nonces and login throttling, including their memory limits."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Encryption of password verifiers with the cluster secret."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.auth.secret import ClusterSecret, WrongSecret

@@ -1,7 +1,5 @@
 """Tests of certificate expiry dates and warnings."""
 
-from __future__ import annotations
-
 import logging
 import time
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """A cluster of one replica, whose archiver the test drives step by step."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A cluster with two databases besides `main`, each with its own users."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

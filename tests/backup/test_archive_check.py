@@ -1,7 +1,5 @@
 """The leader's periodic check of the archive, and the archive under wrong clocks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from time import monotonic

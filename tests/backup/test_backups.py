@@ -1,7 +1,5 @@
 """Tests of backups and of the `verify` report, without a network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`restore --all` from an archive to which a recovered copy has written too."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

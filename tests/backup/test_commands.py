@@ -1,7 +1,5 @@
 """Backup and restore, with real node processes."""
 
-from __future__ import annotations
-
 import gzip
 import sqlite3
 import subprocess

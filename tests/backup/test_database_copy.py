@@ -1,7 +1,5 @@
 """Copying a running node's database in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Encrypted backup files, with a real node process."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Encryption and decryption in the age format."""
 
-from __future__ import annotations
-
 import errno
 import os
 from io import BytesIO

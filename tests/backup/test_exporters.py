@@ -1,7 +1,5 @@
 """Random databases survive `.dump`, `iterdump()`, `backup --sql` and `Connection.backup()`."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -117,8 +115,8 @@ def contents(connection: Any, *, with_rowids: bool = True) -> dict[str, Any]:
         columns = [quoted(c) for (c,) in rows("SELECT name FROM pragma_table_info(?)", name)]
         if name.endswith(("_data", "_idx", "_node")) or not columns:
             continue  # The layout of an index may differ.
-        is_virtual = sql.startswith("CREATE VIRTUAL")
-        if is_virtual or (with_rowids and "WITHOUT ROWID" not in sql and "VIEW" not in sql):
+        has_rowids = not any(word in sql for word in ("WITHOUT ROWID", "VIEW", "fts5vocab"))
+        if has_rowids and (with_rowids or sql.startswith("CREATE VIRTUAL")):
             columns.append("_rowid_")
         exact = [f"typeof({c}), iif(typeof({c}) = 'text', CAST({c} AS BLOB), {c})" for c in columns]
         found[name] = rows(f"SELECT {', '.join(exact)} FROM {table}")

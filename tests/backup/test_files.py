@@ -1,7 +1,5 @@
 """Backup destinations, temporary files and compression."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import signal
@@ -10,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -35,11 +34,6 @@ from raftsql_common.compression import METHODS, CompressionError, compressed, op
 from tests.support.admin_cluster import AdminCluster, corrupt_table
 from tests.support.incidents import CORRUPTED_DATABASE
 from tests.support.object_store import Handler, object_store
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 
 @pytest.fixture
@@ -427,13 +421,13 @@ def test_reads_compressed_file_unless_it_is_truncated(tmp_path: Path, method: st
 
 
 @pytest.mark.e2e
-def test_missing_zstd_package_error_names_the_extra() -> None:
+def test_python_without_zstd_suggests_gzip() -> None:
     program = (
-        "import sys; sys.modules['backports.zstd'] = sys.modules['compression.zstd'] = None\n"
+        "import sys; sys.modules['compression.zstd'] = None\n"
         "from raftsql_common.compression import compressed\n"
         "compressed('zstd', None)"
     )
     result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
     )
-    assert "pip install 'raftsql[zstd]'" in result.stderr
+    assert "use --gzip" in result.stderr

@@ -1,7 +1,5 @@
 """Archives with several histories, from copied disks and from `raftsql recover`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

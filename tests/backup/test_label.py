@@ -1,7 +1,5 @@
 """The label at the end of a backup file."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from io import BytesIO

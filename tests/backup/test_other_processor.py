@@ -1,7 +1,5 @@
 """Restores of a file whose indexes were computed by a processor that rounds differently."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import closing, nullcontext

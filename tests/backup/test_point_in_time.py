@@ -1,7 +1,5 @@
 """Point-in-time recovery from the archive, with real node processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """The script of `backup --sql` has the same checksum as its source."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Iterator

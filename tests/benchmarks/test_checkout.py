@@ -1,7 +1,5 @@
 """Each variant of the Django checkout runs in the transaction mode that its name promises."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from multiprocessing import get_context

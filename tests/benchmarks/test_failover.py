@@ -1,7 +1,5 @@
 """The failover benchmark's client reconnects, measures the pause, and detects lost writes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

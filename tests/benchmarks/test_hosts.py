@@ -1,7 +1,5 @@
 """The emulated disk has the latency and the limits that it claims, and a node its memory limit."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys
@@ -15,7 +13,11 @@ import pytest
 from benchmarks.availability import disks, hosts, memory
 from benchmarks.systems.base import output_of
 
-pytestmark = pytest.mark.e2e
+pytestmark = [
+    pytest.mark.e2e,
+    # A disk's server is forked from the thread that has the namespaces.
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
+]
 needs_disks = pytest.mark.skipif(
     not hosts.is_possible(), reason="needs root, FUSE and loop devices"
 )

@@ -1,7 +1,5 @@
 """The benchmark suite runs against real nodes."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """The transaction workloads keep their invariants, and their checks detect incorrect data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path

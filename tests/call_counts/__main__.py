@@ -3,8 +3,6 @@
 The counts are deterministic. The exit status is 1 if one exceeds its stored value by more than 5%.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

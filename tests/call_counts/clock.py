@@ -1,7 +1,5 @@
 """A virtual clock that replaces the clocks of the `time` module."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ but not through gRPC. Threads run a job only when it is their turn. Read workers
 process, and their calls are not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import selectors

@@ -3,19 +3,14 @@
 A *first call* is the first call of a function since the node or one of its threads woke up. It
 costs several times as much as a repeated call, because the function has left the CPU's caches.
 
-The counts are the same on every supported Python, because they leave out what differs between
-versions: the standard library, and comprehensions, which Python 3.12 inlines.
+The counts leave out the standard library.
 """
-
-from __future__ import annotations
 
 from collections import Counter
 from types import CodeType, FrameType
 
 PACKAGES = ("raftsql.", "raftsql_common.", "namedtuple_")
 """The prefixes of the counted modules. The last one covers the constructors of named tuples."""
-
-COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
 
 
 class CallCounter:
@@ -30,7 +25,7 @@ class CallCounter:
     def trace(self, frame: FrameType, event: str, argument: object) -> None:
         """Count a call, or the resumption of a generator. Pass this method to `sys.settrace`."""
         module, code = frame.f_globals.get("__name__", ""), frame.f_code
-        if module.startswith(PACKAGES) and code.co_name not in COMPREHENSIONS:
+        if module.startswith(PACKAGES):
             name = f"{module}:{code.co_qualname}"
             self.calls[name] += 1
             if code not in self._called:

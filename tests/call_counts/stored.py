@@ -1,7 +1,5 @@
 """The stored counts, and the rule by which new counts are compared with them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

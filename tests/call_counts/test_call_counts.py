@@ -1,7 +1,5 @@
 """Guards the cost of the write path. Times are too noisy for that, but counts of calls are not."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The counted workloads. They send the same statements as the benchmarks of the same names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from itertools import count
@@ -45,7 +43,7 @@ SCHEMA = [
     )""",
 ]
 
-Statements = Generator[tuple[Any, ...], Any, None]
+Statements = Generator[tuple[Any, ...], Any]
 """Yields the SQL and the values of each statement in a transaction, and receives its result."""
 
 

@@ -1,7 +1,5 @@
 """`raftsql cert`, which creates a CA and issues and renews node certificates."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -51,7 +49,7 @@ def test_certificate_is_valid_for_exactly_the_given_hosts() -> None:
 
 
 def test_certificate_passes_strict_verification() -> None:
-    """Since Python 3.13, `ssl.create_default_context` sets VERIFY_X509_STRICT."""
+    """`ssl.create_default_context` sets VERIFY_X509_STRICT."""
     context = ssl.create_default_context(cafile=CERTS / "ca.crt")
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()

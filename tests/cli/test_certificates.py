@@ -1,7 +1,5 @@
 """The development certificates that `raftsql up --tls` generates."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from datetime import timedelta
@@ -47,7 +45,7 @@ def test_replaces_unreadable_certificate(tmp_path: Path) -> None:
 def test_certificate_passes_strict_verification(tmp_path: Path, host: str) -> None:
     """A generated certificate passes strict X.509 verification.
 
-    Python 3.13 enables strict X.509 verification by default.
+    Python enables strict X.509 verification by default.
     """
     files = certificates_in(tmp_path)
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)

@@ -1,13 +1,11 @@
 """Admin commands without a cluster: argument validation, file checks and connection errors."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import socket
 import sqlite3
-import sys
 import threading
+from compression import zstd
 from contextlib import closing
 from io import BytesIO
 from pathlib import Path
@@ -26,11 +24,6 @@ from raftsql_shell.backup import format_progress, receive
 from raftsql_shell.output import ProgressLine
 from tests.support.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """The summary that `raftsql status` prints."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The `raftsql` entry point: help, dispatch, shared options and process-level errors."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

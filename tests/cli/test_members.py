@@ -1,7 +1,5 @@
 """Membership changes and failover, with real node processes and the command line."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The password prompt, on a real terminal and against a real node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.nodes import Cluster, raftsql

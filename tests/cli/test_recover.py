@@ -1,7 +1,5 @@
 """Argument checks and log changes of `raftsql recover`. test_members.py has the end-to-end test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The confirmation and the reports of `raftsql repair --keep`, with a scripted cluster."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

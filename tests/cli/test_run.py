@@ -1,7 +1,5 @@
 """Tests for `raftsql run`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Which members `raftsql status` waits for."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bootstrap: once all expected nodes are present, exactly one node creates the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests of file, snapshot and checksum transfers between nodes, over loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

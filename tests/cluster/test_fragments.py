@@ -1,7 +1,5 @@
 """Tests of large appends that travel in fragments."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from random import Random
 from unittest.mock import Mock

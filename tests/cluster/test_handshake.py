@@ -1,7 +1,5 @@
 """Tests of the handshake between nodes, and of address parsing and probing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of how calls find the leader during elections and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests of outgoing Raft streams: ordering, batching, queue limits and failure detection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

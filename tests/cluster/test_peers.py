@@ -1,7 +1,5 @@
 """How long a stopping leader keeps trying to hand over."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests of sending a snapshot to a follower whose missing log entries have been compacted."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests of when the leader raises the cluster version."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.cluster.upgrades import next_version

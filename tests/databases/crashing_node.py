@@ -1,7 +1,5 @@
 """A node that kills itself at the step that the file `crash-at` in its data directory names."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

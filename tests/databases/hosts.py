@@ -1,7 +1,5 @@
 """Operations on a real cluster that has several databases."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The driver, the shell and the admin commands on a cluster with several databases and TLS."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

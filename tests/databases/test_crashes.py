@@ -1,7 +1,5 @@
 """Kills a node at each step of creating, cloning and dropping a database."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The catalog, the plan and inherited administrators, without processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.auth.authenticator import CallRejected

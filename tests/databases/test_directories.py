@@ -1,7 +1,5 @@
 """A directory that an operator has moved aside no longer belongs to its database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftsql.cli.recover import _other_directories

@@ -4,8 +4,6 @@ This test runs nine node processes. It has its own module so that it doesn't com
 with the idle cluster of a module-scoped fixture.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Unauthenticated connections to many databases of one node."""
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

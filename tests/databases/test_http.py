@@ -1,7 +1,5 @@
 """SQL over HTTP, the console and the metrics of several databases, on one real node with TLS."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

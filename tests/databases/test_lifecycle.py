@@ -1,7 +1,5 @@
 """Databases on real nodes: their processes, members, administrators and directories."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

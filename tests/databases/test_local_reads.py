@@ -3,8 +3,6 @@
 Local reads make idle nodes much busier, so the other tests of clients don't enable them.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands and failures that concern more than one database."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The reason that /readyz gives, without a login, while a node waits for its databases."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
 

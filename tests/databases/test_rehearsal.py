@@ -1,7 +1,5 @@
 """`raftsql recover` on a copy of a node's disk, which can reach the cluster that it came from."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from typing import Any

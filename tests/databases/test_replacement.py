@@ -1,7 +1,5 @@
 """`auto_replace`: nodes that return without their data, or with the data of a removed member."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

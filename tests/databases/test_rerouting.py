@@ -1,7 +1,5 @@
 """The network changes the database in a node's CONNECT request, which precedes TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any, NamedTuple

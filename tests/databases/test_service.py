@@ -1,7 +1,5 @@
 """Tests of the Catalog service, without a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from math import inf

@@ -1,7 +1,5 @@
 """How long the creation of a clone waits for the other nodes, on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

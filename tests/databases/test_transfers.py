@@ -1,7 +1,5 @@
 """When a database's leader transfers leadership to the preferred member."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """A cluster with several databases, TLS and users, for the tests of clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager

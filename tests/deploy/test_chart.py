@@ -1,7 +1,5 @@
 """The Helm chart, without a cluster. deploy/helm/acceptance.py tests it on Kubernetes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

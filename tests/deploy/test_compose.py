@@ -1,7 +1,5 @@
 """Runs the Compose file's settings and the image's health check with local processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The files in deploy/ parse, and refer only to existing flags, variables, metrics and routes."""
 
-from __future__ import annotations
-
 import argparse
 import configparser
 import json
@@ -171,7 +169,7 @@ def test_guide_installs_every_file_that_the_service_uses() -> None:
     commands = re.findall(r"install -m \d+ (?:-[og] \w+ )*(.+) /etc/raftsql$", guide, re.MULTILINE)
     assert set(" ".join(commands).split()) == used
     (environment,) = re.findall(r"^ExecStart=(\S+)/bin/raftsql ", unit, re.MULTILINE)
-    assert f"python3 -m venv {environment}\n" in guide
+    assert f"python3.15 -m venv {environment}\n" in guide
 
 
 def test_playbook_uses_known_settings_and_installs_their_files() -> None:

@@ -1,7 +1,5 @@
 """The values that the playbook derives from an inventory, and its steps in Python."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

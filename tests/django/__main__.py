@@ -1,8 +1,8 @@
 """Run Django's own test suite on a three-node cluster, and use a second cluster as Django's other
 database.
 
-    pip download --no-binary django --no-deps django==5.2.20
-    python -m tests.django --source django-5.2.20 [--all | LABEL ...] [--results FILE]
+    pip download --no-binary django --no-deps django==6.1.4
+    python -m tests.django --source django-6.1.4 [--all | LABEL ...] [--results FILE]
 
 Without labels, a core subset runs, which takes about two minutes. The tests import Django from the
 source directory. Some tests are skipped unless the packages in Django's
@@ -11,8 +11,6 @@ source directory. Some tests are skipped unless the packages in Django's
 Each label runs in its own process and appends a line to the results file. Labels that already have
 a line are skipped, so repeating the command resumes an interrupted run.
 """
-
-from __future__ import annotations
 
 import argparse
 import os

@@ -1,7 +1,5 @@
 """Fixtures that configure an in-memory Django project on real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 

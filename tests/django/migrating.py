@@ -1,7 +1,5 @@
 """Applies migration operations to a database, and describes schemas for comparisons."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Models for the backend tests. Django must be configured before they are defined."""
 
-from __future__ import annotations
-
 from tests.django.conftest import configured
 
 configured()

@@ -4,8 +4,6 @@ A request can kill the leader at a chosen point. Its query string names that poi
 the nodes, and a file that the first attempt deletes so that a retry kills nothing.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

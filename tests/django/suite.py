@@ -4,8 +4,6 @@ The URLs of the two clusters come from environment variables. The result counts 
 file.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

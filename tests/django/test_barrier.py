@@ -1,7 +1,5 @@
 """Tests of `read_barrier()` and its middleware."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """Tests for the Django backend with `"isolation_level": "CONCURRENT"`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any

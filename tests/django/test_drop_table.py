@@ -1,7 +1,5 @@
 """Django's migrations and flush on tables that other tables reference."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Kills the leader at each stage of a request, while other users keep ordering."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Long IN lists, and the number of statements that bulk operations take."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any
 from unittest.mock import Mock
@@ -16,7 +14,6 @@ from raftsql_driver.django.compiler.long_lists import MAX_SHORT_LIST, pack_long_
 from raftsql_driver.orm import insert_batches
 from tests.django.models import Account, Owner, create
 
-from django import VERSION  # isort: skip
 from django.db import IntegrityError, NotSupportedError, models, transaction  # isort: skip
 from django.db import connection as default_database  # isort: skip
 from django.test.utils import CaptureQueriesContext  # isort: skip
@@ -122,12 +119,20 @@ def test_inserts_have_larger_batches_than_updates(database: Any, items: list[Ite
     assert dict(Item.objects.values_list("pk", "name")) == {item.pk: item.name for item in items}
 
 
-@pytest.mark.skipif(VERSION >= (6,), reason="Django's own batches are large")
+@pytest.fixture
+def django_5(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give any release of Django the small limit on parameters that Django 5.2 has."""
+    monkeypatch.setattr("raftsql_driver.django.base.VERSION", (5, 2))
+    monkeypatch.setattr(type(default_database.features), "max_query_params", 999)
+
+
+@pytest.mark.usefixtures("django_5")
 def test_large_objects_keep_small_batches() -> None:
     items = [Item(name="x" * (insert_batches.MAX_INSERT_BYTES // 100))] * 1_000
     assert default_database.ops.bulk_batch_size(Item._meta.fields, items) == 999 // 4
 
 
+@pytest.mark.usefixtures("django_5")
 def test_batch_size_ignores_related_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Owner, "__str__", Mock(side_effect=AssertionError("may run a query")))
     item = Item()

@@ -1,7 +1,5 @@
 """The warning about a missing retry middleware."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

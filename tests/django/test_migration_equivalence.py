@@ -1,7 +1,5 @@
 """Random migrations have the same effect on raftsql as on Django's SQLite backend."""
 
-from __future__ import annotations
-
 from datetime import date
 from decimal import Decimal
 from typing import Any, Final

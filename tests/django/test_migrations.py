@@ -1,7 +1,5 @@
 """What a migration costs, which foreign keys it checks, and what it leaves behind if it fails."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

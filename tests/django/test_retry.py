@@ -1,7 +1,5 @@
 """Retrying rolled-back transactions with `run_transaction` and `RetryMiddleware`."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs a project's tests beside a real cluster, which they must not change."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A signal handler raises at each point of Django's `atomic()`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The runner for Django's own suite, tested with a stub suite."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

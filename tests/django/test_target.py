@@ -1,7 +1,5 @@
 """The target that an entry in `DATABASES` selects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

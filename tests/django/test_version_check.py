@@ -1,7 +1,5 @@
 """The warning about a release of Django that the backend has not been tested with."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -29,6 +27,6 @@ def test_warns_about_untested_release(
     assert ("raftsql.W002" in [message.id for message in messages]) is warns
 
 
-def test_workflow_installs_newest_tested_release() -> None:
-    workflow = Path(__file__).parents[2] / ".github/workflows/test.yml"
-    assert f"django~={MAJOR}.{MINOR}.0" in workflow.read_text()
+def test_constraints_pin_newest_tested_release() -> None:
+    constraints = Path(__file__).parents[2] / "constraints.txt"
+    assert f"\ndjango=={MAJOR}.{MINOR}." in constraints.read_text()

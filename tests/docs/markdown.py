@@ -9,8 +9,6 @@ An HTML comment on the line above a fenced block is the block's marker:
 - `<!-- screen: NAME -->`: a screen that tests/shell/test_screens.py checks.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

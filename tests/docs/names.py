@@ -1,7 +1,5 @@
 """Collects raftsql's public names from the code, and checks that the reference documents them."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -1,7 +1,5 @@
 """Setup for pages whose commands assume existing data, several machines, or a failure."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

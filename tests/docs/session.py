@@ -5,8 +5,6 @@ reverse replacement is applied to the output. In expected output, `…` matches 
 line, and a line containing only `…` matches any number of lines.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Code blocks in the documentation that test_pages.py does not run."""
 
-from __future__ import annotations
-
 from typing import Final
 
 GUIDES = "docs/guides"

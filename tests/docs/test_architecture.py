@@ -1,7 +1,5 @@
 """Checks that the functions mentioned in ARCHITECTURE.md and docs/internals exist."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 

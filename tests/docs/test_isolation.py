@@ -3,12 +3,9 @@
 Each scenario reads a counter, lets another client try to add 10, and then writes 1.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -58,14 +55,7 @@ class Conflict(Exception):
     """The write failed, in a client that doesn't raise the driver's exceptions."""
 
 
-def skip_without_autocommit_attribute(target: Target) -> None:
-    if target.is_sqlite and sys.version_info < (3, 12):
-        pytest.skip("sqlite3 has no autocommit attribute before Python 3.12")
-
-
 def driver(target: Target, begin: str = "", **options: Any) -> None:
-    if "autocommit" in options:
-        skip_without_autocommit_attribute(target)
     with closing(target.connect(**options)) as connection, connection:
         connection.execute(begin)
         target.increment(connection.execute)
@@ -78,8 +68,6 @@ def driver_block(target: Target) -> None:
 
 def sqlalchemy(target: Target, *, nested: bool = False, **options: Any) -> None:
     library = pytest.importorskip("sqlalchemy")
-    if "connect_args" in options:
-        skip_without_autocommit_attribute(target)
     url = f"sqlite:///{target.location}" if target.is_sqlite else target.location
     engine = library.create_engine(url, poolclass=library.pool.NullPool, **options)
     with engine.begin() as connection:

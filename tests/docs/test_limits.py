@@ -1,7 +1,5 @@
 """Checks that the numbers in docs/reference/limits.md match the constants in the code."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Checks that links in the documentation point to existing files and headings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

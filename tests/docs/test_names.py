@@ -1,7 +1,5 @@
 """Checks that the documentation covers every public name."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -3,8 +3,6 @@
 skipped.py lists the blocks that are not run, each with a reason.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Checks that the documentation site builds in strict mode and is self-contained."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

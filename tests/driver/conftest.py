@@ -1,7 +1,5 @@
 """Fixtures that provide a fake cluster and connections to it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

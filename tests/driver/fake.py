@@ -5,8 +5,6 @@ a response is lost or a stream breaks. The fake provides the guarantees that the
 Each sequence number is applied once, and transactions and cursors close with their stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sqlite3

@@ -1,7 +1,5 @@
 """Runs the driver's generators against scripted responses, with no network and a fake clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,10 +4,7 @@ Each call must have the same outcome on both. Wherever this module tolerates a d
 difference is listed in docs/reference/compatibility.md.
 """
 
-from __future__ import annotations
-
 import sqlite3
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from functools import partial
@@ -70,9 +67,7 @@ CONTROLS = [
 ]
 
 LEGACY_MODES = [{"isolation_level": level} for level in ("", "IMMEDIATE", None)]
-MODES: list[dict[str, Any]] = [*LEGACY_MODES]
-if sys.version_info >= (3, 12):
-    MODES += [{"autocommit": True}, {"autocommit": False}]
+MODES: list[dict[str, Any]] = [*LEGACY_MODES, {"autocommit": True}, {"autocommit": False}]
 
 ERRORS = (
     sqlite3.IntegrityError,

@@ -1,7 +1,5 @@
 """Invalid input raises the right exception class with a helpful message."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Parsing of URLs and connection options, and the errors for invalid values."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import Any

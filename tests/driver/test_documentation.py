@@ -1,7 +1,5 @@
 """Checks that the API reference and docstrings cover every public name and option."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

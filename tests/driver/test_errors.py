@@ -1,7 +1,5 @@
 """The mapping from error codes to exception classes, and compatibility with sqlite3."""
 
-from __future__ import annotations
-
 import pickle
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 `make exactly-once MINUTES=60` runs this test for longer, with many seeds.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from typing import Any

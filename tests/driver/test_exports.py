@@ -1,7 +1,5 @@
 """Tests for the names that the `raftsql` package exports."""
 
-from __future__ import annotations
-
 import importlib
 import pickle
 import subprocess

@@ -3,8 +3,6 @@
 Each test's child makes a different call first, because that call has to notice the fork.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable
@@ -142,8 +140,10 @@ def test_child_logs_in_on_the_inherited_event_loop(program: Program, tmp_path: P
     try:
         cluster.start().with_users()
         program(f"""
+            import warnings
             from concurrent.futures import ThreadPoolExecutor
             from raftsql_common import scram
+            warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # On purpose.
             scram.MIN_BLOCK = 1  # The tests' nodes use cheap hashes.
             loop = asyncio.new_event_loop()
             executor = ThreadPoolExecutor(1)  # Only the parent has its thread.

@@ -1,7 +1,5 @@
 """The driver keeps working, and keeps its timeouts, while an application's test freezes time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A greenlet that waits for the cluster lets the others run, whenever gevent has patched."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

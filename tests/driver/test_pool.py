@@ -1,7 +1,5 @@
 """Connection pools. Most tests run against both the blocking pool and the asyncio pool."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The pytest fixtures that raftsql provides for application tests."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for rows, row factories and cursor descriptions."""
 
-from __future__ import annotations
-
 import datetime
 from dataclasses import dataclass
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The driver's OpenTelemetry spans, tested against the fake cluster."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

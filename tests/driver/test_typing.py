@@ -1,7 +1,5 @@
 """Checks the driver's type annotations by running `mypy --strict` on sample applications."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

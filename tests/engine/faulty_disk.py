@@ -5,8 +5,6 @@ in order to compute the file contents after a power loss. A test can make one ch
 fail, or cut the power at a chosen write.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any, ClassVar

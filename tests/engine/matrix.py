@@ -3,8 +3,6 @@
 The statements run in order on one database, so a statement may depend on the statements before it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """A VFS that simulates power loss, in which any part of the unsynced writes may be lost."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

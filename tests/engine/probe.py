@@ -5,8 +5,6 @@ searches, draws random numbers and reopens the database. The output must be the 
 without `--history`.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Iterator

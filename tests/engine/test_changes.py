@@ -1,7 +1,5 @@
 """Recording the change feed: every node stores the same changes for each entry."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Crashes and disk faults at every write: no entry is lost, half applied or applied twice."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -105,7 +103,7 @@ def run(path: Path, disk: FaultyDisk) -> int:
             returned = end
             if number == CHECKPOINT_AFTER:
                 machine.statements.execute_internal("PRAGMA wal_checkpoint(TRUNCATE)")
-    except (StateMachineStopped, apsw.Error):
+    except StateMachineStopped, apsw.Error:
         if machine is not None:
             machine.close()
             with pytest.raises(StateMachineStopped):

@@ -1,7 +1,5 @@
 """Replicas with different clocks, caches, batching and restarts end up with identical data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Commands that are logged before they are executed: VACUUM and session commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import apsw

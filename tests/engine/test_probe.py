@@ -4,8 +4,6 @@ This test justifies the lists in `raftsql.sql.allowlist`. A function from a new 
 rejected until it is added to the allowlist. This test then covers the function automatically.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

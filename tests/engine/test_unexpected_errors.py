@@ -1,7 +1,5 @@
 """An error that valid SQL can cause fails its statement, and never stops a node."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import count
 from pathlib import Path

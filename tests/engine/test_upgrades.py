@@ -1,7 +1,5 @@
 """Tests of the cluster version and metadata, and of databases that a newer release has written."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import apsw

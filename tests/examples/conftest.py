@@ -1,7 +1,5 @@
 """A fixture that runs the examples as subprocesses."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

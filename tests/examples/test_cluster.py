@@ -1,7 +1,5 @@
 """Tests that the examples start a temporary cluster and stop it when they exit."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 python -m tests.examples.test_copier 20     # run seeds 1 to 20
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import sys

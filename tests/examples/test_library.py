@@ -1,7 +1,5 @@
 """Tests that users of the library example see no errors when the leader is killed."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from http.cookiejar import CookieJar

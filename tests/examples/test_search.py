@@ -1,7 +1,5 @@
 """Tests that the hybrid search example uses both of its rankings."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

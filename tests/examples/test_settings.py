@@ -1,7 +1,5 @@
 """Tests for bookmarks, compare-and-swap and watches in the configuration store example."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 

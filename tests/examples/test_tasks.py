@@ -1,7 +1,5 @@
 """Tests that the task queue example completes every task exactly once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Tests that the box office example never sells a seat twice, even during a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -5,8 +5,6 @@ the cluster, and checks the recorded histories. A seed determines the schedule o
 first violation, the command writes a report and exits with status 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Clock faults inside a node process: wall-clock jumps and monotonic clock drift."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

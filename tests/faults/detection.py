@@ -5,8 +5,6 @@ that the level doesn't make. The checkers must then report the expected kind of 
 the first few seeds. A run that fails in another way, for example by timing out, proves nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -8,8 +8,6 @@ killed, `lose` reverts a random part of the unsynced writes, as a power loss wou
 Directory changes are never lost here. The storage tests and the simulator cover those.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Draws SVG timelines: rows of bars and labels on a shared time axis, with tooltips."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final

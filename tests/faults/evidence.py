@@ -1,7 +1,5 @@
 """The kinds of violations by which an injected bug can be detected."""
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 

@@ -3,8 +3,6 @@
 The checkers take histories as their input.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

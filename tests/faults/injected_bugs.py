@@ -5,8 +5,6 @@ product needs no test switches. A driver bug is also patched into the process th
 Simulator bugs that are visible to clients are reused here.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

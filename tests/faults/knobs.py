@@ -5,8 +5,6 @@ call. Shared memory needs no messages and no listener thread, so the harness can
 even while the node is paused.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 from enum import IntEnum

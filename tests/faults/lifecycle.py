@@ -8,8 +8,6 @@ The harness records what it does to the nodes, and each node records its own sta
 file. All timestamps come from the machine's monotonic clock.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ one extra interface, through which clients connect. The names of all namespaces 
 contain the harness's process ID.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess
@@ -65,7 +63,7 @@ class Namespaces:
             self._add(2)
             self._check_connectivity()
             self._update_routes()
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             self.close()
             raise
 

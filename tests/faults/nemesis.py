@@ -5,8 +5,6 @@ overlap, because healing either fault would partly heal both. A fault of the lay
 overlaps with no other fault.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

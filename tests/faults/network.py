@@ -6,8 +6,6 @@ between nodes. Clients can always reach every node, so the tests would notice if
 served stale reads.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 Link = tuple[int, int]

@@ -1,7 +1,5 @@
 """Selects a test network that works on this machine."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,7 +17,7 @@ def _create(name: str) -> Network:
         return Namespaces(Distance(round_trip_ms=80))
     try:
         return Namespaces()
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         if name:
             raise
         return Proxies()

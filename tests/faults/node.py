@@ -7,8 +7,6 @@ The node starts the processes of its other databases in the same way, with nothi
 All processes of a node share its fault settings.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import json

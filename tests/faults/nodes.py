@@ -1,7 +1,5 @@
 """The cluster under test: real node processes with controllable networks, disks and clocks."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

@@ -4,8 +4,6 @@ A namespace routes the packets of a delayed link into its TUN device. One thread
 waits for the delay, and writes the packet to the receiver's device. Jitter may reorder packets.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq
@@ -20,11 +18,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tests.faults.network import Link
-
-T = TypeVar("T")
 
 TUNSETIFF: Final = 0x400454CA
 IFF_TUN: Final = 0x0001
@@ -120,7 +116,7 @@ class PacketDelayer:
         self._devices.clear()
 
 
-def run_in_namespace(namespace: str, make: Callable[[], T]) -> T:
+def run_in_namespace[T](namespace: str, make: Callable[[], T]) -> T:
     """Call `make` in a temporary thread that has entered a namespace, and return its result."""
     results: list[T] = []
 

@@ -4,8 +4,6 @@ Unlike the power loss in `disks`, this one happens below a real file system, so 
 kernel's writeback, changes to directories and the disk's write cache. It needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -6,8 +6,6 @@ a retransmission delay. The proxies approximate how a partition looks to a TCP a
 kernel never sees any loss.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

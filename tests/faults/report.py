@@ -1,7 +1,5 @@
 """Writes the report of a run: a summary line, a text report and an HTML timeline."""
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from pathlib import Path

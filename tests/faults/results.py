@@ -1,7 +1,5 @@
 """The statistics of a run, which are saved as JSON and used for the summary tables."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform
@@ -227,6 +225,6 @@ def commit() -> str:
         process = subprocess.run(
             command, cwd=Path(__file__).parent, capture_output=True, text=True, check=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return process.stdout.strip()

@@ -1,7 +1,5 @@
 """One test run: start a cluster, run the workloads and the nemesis, and check the histories."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -5,8 +5,6 @@ times. The affected nodes are chosen at injection time, because the choice depen
 the leader. Up to two faults may overlap.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests of the checkers for local reads and spread reads, with handwritten histories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The catalog workload must detect the bugs of a fake cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the strict serializability checker, with a handwritten history for each anomaly."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

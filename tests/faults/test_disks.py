@@ -1,7 +1,5 @@
 """Tests of the simulated power loss on real files, and of the disk and clock fault settings."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

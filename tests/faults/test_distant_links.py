@@ -1,7 +1,5 @@
 """Real nodes with default settings, on the slowest links that those settings support."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

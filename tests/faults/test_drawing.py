@@ -1,7 +1,5 @@
 """Tests of the bars, labels and axis of a timeline."""
 
-from __future__ import annotations
-
 import re
 
 from tests.faults.drawing import LEFT, RIGHT, WIDTH, Rows, legend, table

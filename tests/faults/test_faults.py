@@ -1,7 +1,5 @@
 """Short fault tests with real processes, and tests of the harness. `make faults` runs longer."""
 
-from __future__ import annotations
-
 import traceback
 from contextlib import ExitStack
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Tests of the set, bank, session and staleness checkers, with handwritten histories."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a failed leadership transfer does not keep blocking writes."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

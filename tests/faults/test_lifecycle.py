@@ -1,7 +1,5 @@
 """Tests of how lifecycle events are classified into cluster phases and node states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.faults.lifecycle import (

@@ -1,7 +1,5 @@
 """Tests that both kinds of network inject faults correctly and clean up afterward."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """How the harness treats a node that exits by itself."""
 
-from __future__ import annotations
-
 import pytest
 
 import raftsql

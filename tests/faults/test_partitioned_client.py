@@ -3,8 +3,6 @@
 The client's node is partitioned from the leader.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import raftsql

@@ -1,7 +1,5 @@
 """All nodes lose power, on real file systems."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the linearizability checker, with handwritten and random histories."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the reports: write pauses, violations, and tables that summarize several runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

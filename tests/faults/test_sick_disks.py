@@ -1,7 +1,5 @@
 """A leader whose disk is slow or hangs hands over, and its clients see no errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -4,8 +4,6 @@ The page starts with the violations. Each violation has one row for each operati
 it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from html import escape
 from itertools import pairwise, zip_longest

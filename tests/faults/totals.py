@@ -1,7 +1,5 @@
 """Summarizes saved results in three Markdown tables: rounds, workloads and faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Describes the driver's frames and the structures in them, with one line for each field."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import EnumType
 

@@ -5,8 +5,6 @@ the throwaway secrets that belong to them. `VERSION-frames.txt` records the driv
 Never replace the sample of a published release.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The driver's frames have the fields that 0.1.0 knows (see `sample.py`)."""
 
-from __future__ import annotations
-
 from difflib import ndiff
 from pathlib import Path
 from typing import Final

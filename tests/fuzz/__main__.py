@@ -6,8 +6,6 @@ reproduces it. The report also shows the last statement or phase that was starte
 `replicas`, the steps that are needed for the failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ match.
 No statement may crash a node or stop it permanently, whether the statement succeeds or fails.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -5,8 +5,6 @@ times out, plain SQLite skips it. Otherwise both must have the same result. The 
 compared with plain SQLite's data at the same log index, and with the other nodes.
 """
 
-from __future__ import annotations
-
 import zlib
 from contextlib import closing
 from pathlib import Path
@@ -408,6 +406,6 @@ def integrity_errors(path: Path) -> list[str]:
     with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
         try:
             actual = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(20)")]
-        except (apsw.SQLError, UnicodeError):
+        except apsw.SQLError, UnicodeError:
             return []  # The check has evaluated an expression of the schema that fails.
     return [item for item in actual if item != "ok" and not item.startswith(HARMLESS)]

@@ -5,8 +5,6 @@ values has a second form for the serial execution. The second form takes the lea
 parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count

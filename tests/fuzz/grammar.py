@@ -13,8 +13,6 @@ words are special:
 All randomness comes from one generator, so a seed reproduces the same statements.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from contextlib import closing, suppress

@@ -10,8 +10,6 @@ also cause a difference. Others run in a transaction with savepoints, on top of 
 transaction that has left its own savepoints open.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

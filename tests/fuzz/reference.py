@@ -8,8 +8,6 @@ The connections have raftsql's limits and added functions. They also use the sam
 seed as the leader, so the results of random() and CURRENT_TIMESTAMP are compared too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field

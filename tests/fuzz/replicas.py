@@ -11,8 +11,6 @@ plain SQLite, unless raftsql rejects the statement with an explanation.
   the failure.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 import traceback

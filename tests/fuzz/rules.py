@@ -8,8 +8,6 @@ Most tables have the columns a, b and c, so that most statements are valid. The 
 test the handling of errors.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

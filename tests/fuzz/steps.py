@@ -4,8 +4,6 @@ Any sequence of steps is valid, so a failing round can be shrunk by leaving step
 makes no sense in the current state, such as a `Commit` without a `Begin`, does nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The `concurrent` fuzzer passes on the real code, and detects injected bugs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The `permissions` fuzzer passes on the real code, and detects a plan that skips its check."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

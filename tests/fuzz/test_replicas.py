@@ -1,7 +1,5 @@
 """The `replicas` fuzzer passes on the real code, and finds and shrinks injected bugs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Chooses the steps of a round of the `replicas` fuzzer."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from random import Random

@@ -1,7 +1,5 @@
 """How the budget divides the event loop's time, with fake clocks and fake guests."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

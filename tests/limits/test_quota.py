@@ -1,7 +1,5 @@
 """Tests of the quota that limits each user's requests, memory and time on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of which callers may use each gRPC method, without a network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

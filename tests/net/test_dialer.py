@@ -1,7 +1,5 @@
 """Connections to other nodes that end at each step of the TLS handshake."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests of gRPC on a busy event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

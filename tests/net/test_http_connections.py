@@ -1,7 +1,5 @@
 """Tests of the pace at which HTTP requests start."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

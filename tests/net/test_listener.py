@@ -1,7 +1,5 @@
 """The listener and the gRPC server behind it, on real sockets, with both event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """Connections between nodes while every DNS lookup takes longer than their timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Base class for workloads that run in background threads during a test."""
 
-from __future__ import annotations
-
 import threading
 
 

@@ -3,8 +3,6 @@
 The faults are injected by patching, because the server has no option to enable them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

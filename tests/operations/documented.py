@@ -1,7 +1,5 @@
 """A three-node cluster that bootstraps as described in docs/operations/deployment.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

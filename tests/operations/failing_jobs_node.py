@@ -4,8 +4,6 @@ A job that restarts fails in its first run. Once the status has shown that failu
 it, the node prints a line. A fatal job fails when a file with its name appears in `$FAILING_JOBS`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -7,8 +7,6 @@
 - While the file `DATA_DIR.slow` exists, the replay of each write takes `SLOW_SECONDS` more.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

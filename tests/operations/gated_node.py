@@ -3,8 +3,6 @@
 A VACUUM or an apply doesn't finish while its gate, a file next to the data directory, exists.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

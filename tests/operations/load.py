@@ -1,7 +1,5 @@
 """Background clients that write and read during an operation, and record any errors."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the commands of the operations pages exactly as they are printed."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

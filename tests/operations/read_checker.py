@@ -1,7 +1,5 @@
 """A background workload that reads through every node and checks each result."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import threading

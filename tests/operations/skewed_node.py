@@ -3,8 +3,6 @@
 The offset, in seconds, is read from a `.skew` file next to the data directory.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from importlib import import_module

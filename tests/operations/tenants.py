@@ -1,7 +1,5 @@
 """A cluster as the runbooks assume it, with an archive and two databases that have users."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import closing

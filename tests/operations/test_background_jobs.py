@@ -1,7 +1,5 @@
 """An exception in each background job of a real node."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The procedures of docs/operations/backup.md, on a cluster with several databases and users."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 from pathlib import Path

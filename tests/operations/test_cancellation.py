@@ -1,7 +1,5 @@
 """The leader stops a forwarded statement when its client cancels it or disconnects."""
 
-from __future__ import annotations
-
 import pytest
 
 import raftsql

@@ -1,7 +1,5 @@
 """Rotation of certificates and the CA under load, following docs/operations/certificates.md."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -166,7 +164,7 @@ def test_peer_port_accepts_only_currently_trusted_cas(
                 with context.wrap_socket(plain, server_hostname="localhost") as wrapped:
                     wrapped.sendall(HTTP2_PREFACE)
                     return bool(wrapped.recv(1))
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 return False
 
     shutil.copy(authority.certificate, machine.etc / "node-ca.crt")

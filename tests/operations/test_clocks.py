@@ -3,8 +3,6 @@
 An operator can reset the log clock if it runs ahead.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ Most tests mount a small tmpfs, which requires root. One test uses RLIMIT_FSIZE 
 the same system calls fail.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

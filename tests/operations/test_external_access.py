@@ -1,7 +1,5 @@
 """Another process can open a node's database file with stock SQLite without harming the node."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

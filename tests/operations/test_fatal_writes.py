@@ -1,7 +1,5 @@
 """If a write hangs or crashes SQLite, the write fails and the cluster recovers automatically."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Transactions that span several log entries, on three real nodes."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import closing

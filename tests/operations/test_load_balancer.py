@@ -4,8 +4,6 @@ The cluster has TLS, users and two databases. As in Kubernetes, clients can't re
 that the nodes advertise. Only their peer ports lead to the nodes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests of local reads while the node or a reader fails, and of the file permissions."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -171,7 +169,7 @@ def wal_bytes(node: Node) -> int:
 
 OTHER_USER = """
 import json, os, sys, time
-import encodings.idna, raftsql, raftsql_driver.local.reads
+import encodings.idna, urllib.request, raftsql, raftsql_driver.local.reads
 from raftsql_common.sqlite_config import load_checksum_vfs
 
 url, directory, group, *names = sys.argv[1:]

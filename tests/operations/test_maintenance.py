@@ -1,7 +1,5 @@
 """VACUUM and planned stops keep the cluster serving. The tests decide when long jobs end."""
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Health endpoints, metrics and log messages of real nodes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Nodes refuse to read a page without one.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 The client can't use the addresses that the nodes advertise, as with Docker or an SSH tunnel.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 tests/docs/test_pages.py runs the pages' commands.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

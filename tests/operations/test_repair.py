@@ -1,7 +1,5 @@
 """Nodes that can't replay an entry, and their repair by a majority or by `raftsql repair`."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Clients see no errors while the nodes of a cluster are restarted one at a time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ different result for `sin`, and supports cluster version 2, which it requires fo
 adds a field to a request and to a response: a node repeats the `label` of a write in its result.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

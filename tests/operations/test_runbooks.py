@@ -3,8 +3,6 @@
 Every test ends by checking the rows, the users and the voters of every database.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Concurrent read-modify-write transactions on three real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What an operator sees and can do while the followers apply writes slowly."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """One slow query doesn't hold up the other reads of its user."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

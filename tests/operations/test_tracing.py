@@ -1,7 +1,5 @@
 """A single trace follows a statement from the application to the node that applies it."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftsql verify` reports which tables differ on which nodes, with real processes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 It uses each node in its arguments, and prints what happened to a write with a label there.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from unittest.mock import patch

@@ -3,8 +3,6 @@
 These tests show that the fallbacks work on Linux. They can't detect differences between kernels.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

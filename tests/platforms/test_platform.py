@@ -1,7 +1,5 @@
 """The fallbacks in `raftsql_common.platform`."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The script commands. Each `do_` method is a command, and its docstring gives its usage."""
 
-from __future__ import annotations
-
 from raftsql.raft import messages
 from raftsql.raft.membership import InvalidMembershipChange
 from raftsql.raft.ready import ProposalDropped

@@ -1,7 +1,5 @@
 """An in-memory disk that separates durable state from pending writes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Formats node states and messages for script output, one line each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 

@@ -5,8 +5,6 @@ Disk writes complete immediately unless the disk is paused. Raft's invariants ar
 nodes after every step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from raftsql.raft.config import RaftConfig

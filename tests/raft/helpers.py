@@ -1,7 +1,5 @@
 """Helpers for tests that run one node and send it messages on behalf of its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftsql.raft.membership import Membership

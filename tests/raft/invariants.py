@@ -4,8 +4,6 @@ A script may start nodes with arbitrary logs. The initial logs are assumed to be
 later changes are checked.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftsql.raft.messages import Envelope, NodeId, VoteResponse

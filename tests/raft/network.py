@@ -1,7 +1,5 @@
 """A simulated network that keeps messages in flight until a test delivers or drops them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Parses the arguments of script commands: messages, entries, changes and message filters."""
 
-from __future__ import annotations
-
 from raftsql.raft import membership as ms
 from raftsql.raft.messages import (
     Append,

@@ -1,7 +1,5 @@
 """A test node: the Raft core with a disk, a state machine, and a loop that processes each Ready."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftsql.raft.config import RaftConfig

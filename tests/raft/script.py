@@ -4,8 +4,6 @@ A line that starts with `> ` is a command, and a line that starts with `#` is a 
 lines after a command are its output. See docs/internals/raft-scenarios.md.
 """
 
-from __future__ import annotations
-
 from tests.raft.commands import Commands
 
 

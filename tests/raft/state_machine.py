@@ -1,7 +1,5 @@
 """A state machine for tests, which records every entry that it applies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftsql.raft.membership import Membership, decode

@@ -1,7 +1,5 @@
 """Tests of the candidate role that complement the scripts."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.follower import Candidate

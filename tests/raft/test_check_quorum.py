@@ -1,7 +1,5 @@
 """Tests of which responses keep a leader in office, and of what it reports about them."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.messages import (

@@ -1,7 +1,5 @@
 """Tests of configuration validation."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.config import RaftConfig

@@ -1,7 +1,5 @@
 """The decisions of flow control. The replica simulator checks that they keep the backlog small."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.flow_control import (

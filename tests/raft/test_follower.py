@@ -1,7 +1,5 @@
 """Tests of the follower role that complement the scripts: timeouts, hints and commits."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.follower import Follower

@@ -5,8 +5,6 @@ the nodes' logs. At the end, all faults are healed, and the cluster must converg
 entry.
 """
 
-from __future__ import annotations
-
 from itertools import combinations, pairwise
 
 import pytest
@@ -175,7 +173,7 @@ class Histories(RuleBasedStateMachine):
         if self.replica(node):
             try:
                 self.cluster.do(node, action)  # type: ignore[arg-type]
-            except (ProposalDropped, InvalidMembershipChange):
+            except ProposalDropped, InvalidMembershipChange:
                 return
 
     # Snapshots.

@@ -1,7 +1,5 @@
 """Tests that the harness detects each invariant violation, and simulates crashes correctly."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.messages import Entry, EntryKind, Envelope, HardState, Position, VoteResponse

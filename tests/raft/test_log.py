@@ -1,7 +1,5 @@
 """Tests of `Log`, including a property-based comparison with a plain list of entries."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

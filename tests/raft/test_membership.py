@@ -1,7 +1,5 @@
 """Tests of membership changes, exhaustively for small clusters, and of the membership history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations, product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that messages are immutable values, and that the `Message` union is complete."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of the contract between `Node` and its caller: Ready, saves and timers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -3,8 +3,6 @@
 Ongaro and Ousterhout, In Search of an Understandable Consensus Algorithm (extended version).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks that every pitfall in docs/internals/raft-pitfalls.md refers to tests that exist."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

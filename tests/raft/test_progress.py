@@ -1,7 +1,5 @@
 """Tests of `Progress`: appends in flight, acknowledgments and learner catch-up."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

@@ -2,8 +2,6 @@
 durable.
 """
 
-from __future__ import annotations
-
 from raftsql.raft.messages import AppendAccepted, Envelope, Message, VoteResponse
 from raftsql.raft.saves import MessageQueue
 

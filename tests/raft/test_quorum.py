@@ -1,7 +1,5 @@
 """Tests of quorum arithmetic, against brute force over all subsets of up to seven voters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations, product
 

@@ -1,7 +1,5 @@
 """Tests of the values in `ready.py` that appear in logs, errors and the node's status."""
 
-from __future__ import annotations
-
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, RoleName
 
 

@@ -1,7 +1,5 @@
 """Tests of `PendingSaves`: numbering, incremental saves, truncation and resets."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.log import Log

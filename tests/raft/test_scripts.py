@@ -1,7 +1,5 @@
 """Runs each script in scripts/, and compares the result with its expected output."""
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 

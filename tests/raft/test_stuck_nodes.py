@@ -1,7 +1,5 @@
 """Nodes whose state machine can't apply entries still vote and store entries, but don't lead."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.messages import Impairment

@@ -3,8 +3,6 @@
 "Raft thesis" refers to Consensus: Bridging Theory and Practice (Stanford, 2014).
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.membership import AddMember, RemoveMember

@@ -1,23 +1,19 @@
 """Clients that have their own connections to the nodes, and queries that are hard on a node."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from raftsql_proto import users_pb2
 from tests.support.nodes import Node
 from tests.support.secure_cluster import Secured
 from tests.support.waiting import wait_until
 
-T = TypeVar("T")
-
-Connect: TypeAlias = Callable[..., Any]
+type Connect = Callable[..., Any]
 """Takes the arguments of `raftsql.connect`. The default mode is autocommit."""
 
 PASSWORD: Final = "a long enough word"
@@ -73,7 +69,7 @@ def trusting(secured: Secured) -> ssl.SSLContext:
 
 
 @contextmanager
-def repeating(work: Callable[[], T]) -> Iterator[list[T]]:
+def repeating[T](work: Callable[[], T]) -> Iterator[list[T]]:
     """Call `work` in a thread, from before the block until after it, and collect its results."""
     results: list[T] = []
     has_ended = threading.Event()

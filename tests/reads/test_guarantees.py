@@ -1,7 +1,5 @@
 """What a client can rely on when it reads, whichever process runs its queries."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

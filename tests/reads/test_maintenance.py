@@ -1,12 +1,10 @@
 """Reads during a VACUUM, a planned change of the leader, and a recovery."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
@@ -19,7 +17,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
-StepDown: TypeAlias = Callable[[Secured, Node], AbstractContextManager[None]]
+type StepDown = Callable[[Secured, Node], AbstractContextManager[None]]
 
 
 @contextmanager

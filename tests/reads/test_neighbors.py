@@ -1,7 +1,5 @@
 """One client's query doesn't fail the queries of the same user's other clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial

@@ -1,15 +1,13 @@
-"""Installs the packages in dist/ into a clean environment for each available Python version.
+"""Installs the packages in dist/ into a clean environment.
 
 `make release` runs these tests. `make test` skips them, because they download dependencies.
 """
 
-from __future__ import annotations
-
 import os
 import re
-import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,8 +23,6 @@ from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 DIST = ROOT / "dist"
-OLDEST, NEWEST = 11, 15
-"""The range of Python 3 minor versions to test."""
 CLIENT = {"msgspec", "raftsql"}
 PROGRAM = """
 import sys, raftsql
@@ -37,23 +33,11 @@ with raftsql.connect(sys.argv[1], autocommit=True) as connection:
 """
 
 
-def pythons() -> list[str]:
-    """Return one interpreter for each installed Python version."""
-    versions = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
-    interpreters = []
-    for minor in range(OLDEST, NEWEST + 1):
-        selected = [str(path) for path in sorted(versions.glob(f"3.{minor}.*/bin/python"))]
-        interpreters += [
-            path for path in [*selected[-1:], shutil.which(f"python3.{minor}")] if path
-        ][:1]
-    return interpreters
-
-
 class Environment:
     """A virtual environment that initially contains only pip."""
 
-    def __init__(self, python: str, directory: Path) -> None:
-        subprocess.run([python, "-m", "venv", str(directory)], check=True)
+    def __init__(self, directory: Path) -> None:
+        subprocess.run([sys.executable, "-m", "venv", str(directory)], check=True)
         self.directory = directory
 
     def run(self, program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -93,9 +77,9 @@ class Environment:
                 assert up.wait(WAIT_TIMEOUT_SECONDS) == 0
 
 
-@pytest.fixture(params=pythons())
-def venv(request: pytest.FixtureRequest, tmp_path: Path) -> Environment:
-    return Environment(request.param, tmp_path / "environment")
+@pytest.fixture
+def venv(tmp_path: Path) -> Environment:
+    return Environment(tmp_path / "environment")
 
 
 def test_base_package_installs_only_driver(venv: Environment, nodes: Nodes) -> None:
@@ -133,8 +117,7 @@ def lowest_versions() -> list[str]:
     ]
 
 
-def test_lowest_versions_run_node_and_validator(tmp_path: Path) -> None:
-    venv = Environment(pythons()[0], tmp_path / "environment")  # Old versions lack newer wheels.
+def test_lowest_versions_run_node_and_validator(venv: Environment) -> None:
     venv.install("raftsql-*.whl", "[all]", *lowest_versions())
     address, http = (f"127.0.0.1:{free_port()}" for _ in range(2))
     command = [venv.directory / "bin" / "raftsql", "serve", "--listen", address, "--http", http]

@@ -1,7 +1,5 @@
 """Checks that constraints.txt pins every dependency. `make lint` checks the imports."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures that provide a replica as a single-node cluster or as the leader of three nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

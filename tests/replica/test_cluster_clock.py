@@ -1,7 +1,5 @@
 """Tests of the clock that timestamps commands when the nodes' system clocks disagree."""
 
-from __future__ import annotations
-
 from raftsql.replica.cluster_clock import ClusterClock
 
 NOW = 1_800_000_000_000

@@ -1,7 +1,5 @@
 """Tests of `SerialExecutor`, and that long statements don't block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -2,8 +2,6 @@
 changes.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of a node's histograms and event counters."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The optional transfer of the leadership to a preferred node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests of the replica's main loop: batching, and the order of saving, sending and applying."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftsql.raft.membership import AddMember, RemoveMember

@@ -1,7 +1,5 @@
 """Leadership transfers while the link of one node is slow, on a virtual clock."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """A secured node that the tests of one module share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

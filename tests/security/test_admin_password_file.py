@@ -1,7 +1,5 @@
 """`admin_password_file`, with which the nodes create the first administrator themselves."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The methods come from the service descriptors, so a new method is tested automat
 must reject both callers, unless the method is listed in PUBLIC_METHODS or USER_METHODS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ The attacks run as an admin, so a missing permission is never the reason for a r
 attack, all three nodes must still respond and have the same data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests that nodes deny access while starting or joining, and recheck permissions during a call."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json
@@ -76,7 +74,7 @@ def entry_points_open_to_anonymous(node: Node, http_address: str) -> list[str]:
     try:
         with driver.connect(node.url, connect_timeout=1, timeout=1):
             open_paths.append("driver")
-    except (driver.Unavailable, driver.AuthenticationFailed):
+    except driver.Unavailable, driver.AuthenticationFailed:
         pass
     for verb, path, body in (
         ("POST", "/query", {"sql": "SELECT 1", "consistency": "stale"}),

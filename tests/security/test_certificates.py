@@ -1,7 +1,5 @@
 """Tests of certificate verification, TLS settings and certificate rotation."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import Any

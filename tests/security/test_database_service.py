@@ -1,7 +1,5 @@
 """Users and permissions in the Database service, over TLS."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

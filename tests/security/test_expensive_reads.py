@@ -1,7 +1,5 @@
 """Tests that no read can stop a node, exhaust its memory or lock other users out of the workers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of which clients and nodes may create the first user, which enables authentication."""
 
-from __future__ import annotations
-
 import pytest
 
 import raftsql as driver
@@ -26,7 +24,7 @@ def can_connect(node: Node, *, as_root: bool) -> bool:
         with driver.connect(f"raftsql://{login}{node.address}/", connect_timeout=10) as connection:
             # Connections in one process share a stream, which may predate the first user.
             connection.execute("SELECT 1", consistency="stale").fetchall()
-    except (driver.AuthenticationFailed, driver.ProgrammingError):
+    except driver.AuthenticationFailed, driver.ProgrammingError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Tests that floods of driver messages cause no election, crash or large memory growth."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A flood must not cause an election, a crash or large memory growth, and must not
 clients.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import resource
@@ -209,7 +207,7 @@ def drain(connection: socket.socket) -> bool:
     try:
         while connection.recv(1 << 16):
             pass
-    except (BlockingIOError, ssl.SSLWantReadError):
+    except BlockingIOError, ssl.SSLWantReadError:
         return True
     except OSError:
         pass

@@ -1,7 +1,5 @@
 """Tests that nodes reveal nothing to an impostor, and report the certificates that they reject."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from contextlib import suppress

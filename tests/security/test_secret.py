@@ -1,7 +1,5 @@
 """Tests that a process needs the cluster secret to act as a node, with or without TLS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that users can't exhaust the cluster's client sessions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

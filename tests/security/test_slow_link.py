@@ -1,7 +1,5 @@
 """Logins with TLS over a link on which the attempts to connect overlap."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests of `raftsql user`, and of authentication in the other commands."""
 
-from __future__ import annotations
-
 import json
 import signal
 

@@ -1,7 +1,5 @@
 """Tests of roles, grants, passwords and tokens on a single node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

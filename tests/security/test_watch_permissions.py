@@ -1,8 +1,6 @@
 """Tests that a watch shows only the changes that its user could read, and never skips one
 silently."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """Nodes and clients explain what to do about a certificate for the wrong host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks random transactions under leader failures against their serial execution on sqlite3."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

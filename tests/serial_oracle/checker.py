@@ -4,8 +4,6 @@ The invariant is that **no application can tell that its transaction was replaye
 ran at the same time.** The checker shares no code with the driver or the nodes.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator

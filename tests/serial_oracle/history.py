@@ -1,7 +1,5 @@
 """What the applications have seen of their transactions."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from enum import Enum

@@ -3,8 +3,6 @@
 Each client is a greenlet, which lets the others run whenever the blocking driver would wait.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A few seeds of the serial oracle. `make serial-oracle` runs more."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

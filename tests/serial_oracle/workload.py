@@ -5,8 +5,6 @@ gives the serial order. If the cluster chooses a value, such as a rowid or the t
 gets a statement that stores the value which the application has seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Misbehaving clients get an error or a closed connection, and do not affect other clients."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import random

@@ -1,7 +1,5 @@
 """Configuration sources, --print-config, reloading, and the generated reference table."""
 
-from __future__ import annotations
-
 import argparse
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which work counts as overdue. The monitor counts its checks, so no test has to wait."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -4,8 +4,6 @@ Every such package slows down startup. A package that is not listed here must be
 function that uses it.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Leases remain safe while the nodes of a cluster have different values of `lease_ms`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

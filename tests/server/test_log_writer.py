@@ -1,7 +1,5 @@
 """Logging to a pipe that nobody reads."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Log formats, and the messages and exit codes of fatal errors."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """Multi-page results on a real cluster, interleaved with other reads and writes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import partial

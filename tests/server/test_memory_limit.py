@@ -1,7 +1,5 @@
 """The defaults of the read settings follow the memory limit of the node's cgroup."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import re

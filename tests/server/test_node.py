@@ -1,7 +1,5 @@
 """An in-process `NodeServer`: join requests, peer addresses and reconfiguration."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, patch

@@ -1,7 +1,5 @@
 """If a peer port is blocked or in use, the message names the port and the setting."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The life cycle of a node process: health checks, signals, reloading and systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Precedence and validation of settings."""
 
-from __future__ import annotations
-
 from itertools import chain
 from pathlib import Path
 

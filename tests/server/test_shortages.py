@@ -1,7 +1,5 @@
 """A node that can't start threads or open files."""
 
-from __future__ import annotations
-
 import resource
 import threading
 from collections.abc import Iterator

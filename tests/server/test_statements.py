@@ -1,7 +1,5 @@
 """`raftsql statements`, `raftsql status --activity` and canceling, on real nodes."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Span export, configured by the standard OpenTelemetry environment variables."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

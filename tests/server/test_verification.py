@@ -1,7 +1,5 @@
 """The schedule, the deadline and the visible result of verifications that take long."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A node's health and metrics endpoints, and the limits on slow or malformed HTTP clients."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

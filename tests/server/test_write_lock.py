@@ -1,7 +1,5 @@
 """Transactions that hold the write lock: timeouts, status reporting and `raftsql unlock`."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

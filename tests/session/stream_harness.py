@@ -1,7 +1,5 @@
 """A test harness that runs one `ClientStream` against a replica without sockets or threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

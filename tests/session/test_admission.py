@@ -1,7 +1,5 @@
 """Tests of request validation, which rejects invalid requests before they reach the replica."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import apsw

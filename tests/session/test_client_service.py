@@ -1,7 +1,5 @@
 """Tests of client connections from handshake to close, with a fake transport."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections import deque

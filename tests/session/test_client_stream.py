@@ -1,7 +1,5 @@
 """Tests of how a stream handles each client frame, and of its cleanup after a disconnect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of `Upstream`, which forwards requests to the leader and must respond to every request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

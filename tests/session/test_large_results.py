@@ -1,7 +1,5 @@
 """Tests of the queries in a write transaction whose results take several pages."""
 
-from __future__ import annotations
-
 import errno
 import tracemalloc
 from collections.abc import Iterator

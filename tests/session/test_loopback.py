@@ -1,7 +1,5 @@
 """Tests of the in-process client that the console, HTTP and the Database service use."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of request metrics and the slow statement log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the response queue: batching, backpressure and size limits."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

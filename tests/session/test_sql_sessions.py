@@ -1,7 +1,5 @@
 """SQL sessions: chunks of rows, charges to the quota, and the store of kept sessions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The statement statistics of one node."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of what a stream charges to its user's quota, and of what it denies to non-writers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of the header that carries a trace context in a frame."""
 
-from __future__ import annotations
-
 from opentelemetry import trace
 from opentelemetry.trace import SpanContext, TraceFlags, TraceState
 

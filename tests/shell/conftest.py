@@ -1,7 +1,5 @@
 """Fixtures for a fake cluster, and for a shell that captures its output."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from io import StringIO
 from pathlib import Path

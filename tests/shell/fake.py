@@ -1,7 +1,5 @@
 """Extends the driver's fake cluster with an Admin service, for tests without real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

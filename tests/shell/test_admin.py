@@ -1,7 +1,5 @@
 """The cluster commands and the admin client, tested against a fake cluster."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

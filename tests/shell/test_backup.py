@@ -1,7 +1,5 @@
 """Tests for the shell's backup, restore and dump commands."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import sqlite3

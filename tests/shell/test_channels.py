@@ -1,7 +1,5 @@
 """Connections of the admin client: TLS options, proxies, IPv6, interruption and error messages."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

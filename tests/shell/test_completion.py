@@ -1,7 +1,5 @@
 """Tab completion. In each test input, `|` marks the position of the cursor."""
 
-from __future__ import annotations
-
 import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document

@@ -1,7 +1,5 @@
 """A plain HOST:PORT selects one node of RAFTSQL_URL."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Listing and switching databases at the prompt, against a real node."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

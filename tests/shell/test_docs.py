@@ -1,7 +1,5 @@
 """Checks that the shell reference is complete, and that the help text fits on the screen."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Properties of the output formats. The transcripts cover their exact appearance."""
 
-from __future__ import annotations
-
 import csv
 import json
 import tracemalloc

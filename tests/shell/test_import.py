@@ -1,9 +1,6 @@
 """`.import`: parsing, type inference, chunking and error reports."""
 
-from __future__ import annotations
-
 import os
-import sys
 import threading
 from io import BytesIO
 from pathlib import Path
@@ -201,11 +198,10 @@ def test_jsonl_maps_keys_to_columns(
 def test_reports_line_of_unusable_json_object(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
-    # Since Python 3.12, the recursion limit doesn't apply to JSON, so only the stack's size does.
-    for depth in (980, 1_000_000) if sys.version_info < (3, 12) else (1_000_000,):
-        content = '{"a": 1}\n{"a": ' + "[" * depth + "]" * depth + "}\n"
-        output = load(shell, tmp_path / "t.jsonl", content)
-        assert "t.jsonl, line 2: the JSON is nested too deeply" in output
+    depth = 1_000_000  # Only the stack's size limits JSON, not the recursion limit.
+    content = '{"a": 1}\n{"a": ' + "[" * depth + "]" * depth + "}\n"
+    output = load(shell, tmp_path / "t.jsonl", content)
+    assert "t.jsonl, line 2: the JSON is nested too deeply" in output
     assert "line 1: the first object is empty" in load(
         shell, tmp_path / "t.jsonl", '{}\n{"a": 1}\n'
     )

@@ -1,7 +1,5 @@
 """Tests for the shell's output redirection, pipes and paging."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from io import StringIO

@@ -1,7 +1,5 @@
 """The interactive prompt, running in a pseudo-terminal against a fake cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

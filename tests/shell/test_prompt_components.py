@@ -1,7 +1,5 @@
 """Unit tests for the components of the prompt, which need no terminal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

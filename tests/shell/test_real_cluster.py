@@ -1,7 +1,5 @@
 """End-to-end tests of the shell against real nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -46,6 +44,7 @@ def test_dump_and_backup_recreate_database(node: Node, tmp_path: Path) -> None:
         "CREATE TRIGGER r AFTER INSERT ON t BEGIN UPDATE t SET c = 1 WHERE a = new.a; END;\n"
     )
     assert run(node.url, stdin_data=script).returncode == 0
+    assert "words" not in run(node.url, "-c", ".indexes").stdout
     before = run(node.url, "-c", ".dump").stdout
     assert "CAST(x'ff41' AS TEXT),0.1" in before
     assert run(node.url, "-c", f".backup '{tmp_path}/copy.db'").returncode == 0

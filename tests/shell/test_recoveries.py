@@ -1,7 +1,5 @@
 """Commands whose URL reaches both sides of a `raftsql recover`, tested against a fake cluster."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

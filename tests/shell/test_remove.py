@@ -1,7 +1,5 @@
 """The confirmation that `raftsql remove` and `.remove` require, against a fake cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from io import StringIO
 

@@ -5,8 +5,6 @@ Each screen follows a `<!-- screen: NAME -->` marker. To regenerate the screens,
 (times, terms and ports) are replaced with fixed values of the same width.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from itertools import groupby

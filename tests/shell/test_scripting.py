@@ -1,7 +1,5 @@
 """Non-interactive use of the shell: arguments, files, pipes, output streams and exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

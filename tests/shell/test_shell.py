@@ -1,7 +1,5 @@
 """Statements and dot-commands, run in-process without a prompt."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

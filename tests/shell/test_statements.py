@@ -1,7 +1,5 @@
 """Splitting of scripts into statements and dot-commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql_shell.statements import (

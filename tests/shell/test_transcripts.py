@@ -3,8 +3,6 @@
 To regenerate the transcripts, run this file with `--rewrite` and review the diff.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from pathlib import Path

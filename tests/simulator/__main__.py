@@ -1,7 +1,5 @@
 """Run Raft clusters in a deterministic simulation, and check their invariants."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -10,8 +10,6 @@ A seed chooses the writes, the threads' speed, the read views and the faults. Th
   replacement of the database may end it.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import logging

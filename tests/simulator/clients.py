@@ -6,8 +6,6 @@ writes. A write has definitely failed only if every attempt got a response and n
 be applied.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftsql.raft.messages import NodeId

@@ -5,8 +5,6 @@ cluster. In the liveness phase, all faults are healed and the cluster must recov
 limit. An invariant violation raises AssertionError at the step where it occurs.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from random import Random

@@ -6,8 +6,6 @@ term, the vote and a prefix of the entries. The disk never loses durable data an
 saves.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -12,8 +12,6 @@ The model separates the state that applications see (the page cache) from the du
 `fail_at(n, fault)` makes the nth call from now fail. Read-only calls are counted too.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each check examines only the state that changed in the latest step. A violation 
 the name of the invariant and a colon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

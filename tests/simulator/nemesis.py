@@ -5,8 +5,6 @@ Every fault is healed after a random time or at the end of the safety phase. Onl
 never healed. A node with a wiped disk never restarts, and must be removed from the cluster.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftsql.raft.membership import (

@@ -5,8 +5,6 @@ messages until the link is unclogged. A slow link transmits one message at a tim
 others. All randomness comes from the simulation's rng.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random

@@ -12,8 +12,6 @@ Responses are recorded when the node produces them, without network delay. The o
 enforces a stricter real-time order than a client could observe. The oracle does not depend on Raft.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

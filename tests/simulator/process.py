@@ -5,8 +5,6 @@ delay and crash. A paused process queues its inputs while its clock keeps runnin
 loses everything that is not durable, and can be restarted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

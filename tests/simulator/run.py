@@ -1,7 +1,5 @@
 """Runs one seed: a safety phase with faults, then a liveness phase that checks recovery."""
 
-from __future__ import annotations
-
 import traceback
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The Raft core uses its production heartbeat and election timeouts. The core's si
 tiny, in order to exercise full windows, compaction and snapshots constantly.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

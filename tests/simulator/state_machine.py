@@ -5,8 +5,6 @@ in that list. These positions expose any reordering of writes. The lists are imm
 checkpoint or a snapshot only copies two small dictionaries.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftsql.raft.membership import Membership, decode

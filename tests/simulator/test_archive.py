@@ -1,7 +1,5 @@
 """A few seeds of the archive's simulator. `make simulate-archive` runs many."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulator.archive.cluster import Failure

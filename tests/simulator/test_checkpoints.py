@@ -1,7 +1,5 @@
 """Runs the checkpoint simulator, and checks that it finds injected bugs."""
 
-from __future__ import annotations
-
 from math import inf
 from unittest.mock import patch
 

@@ -3,8 +3,6 @@
 To run more seeds, use `python -m tests.simulator.replicas --seeds 1000`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -3,8 +3,6 @@
 To run more seeds, use `make simulate SEEDS=10000`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Simulated time is measured in whole microseconds, and advances only when events 
 read the simulated time directly. Each node has a `Clock` with its own offset and rate.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,8 +1,6 @@
 # ruff: noqa: E501
 """Generates docs/reference/sql.md from the allowlist: `python -m tests.sql.reference_page`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
@@ -86,7 +84,7 @@ table, view, index or trigger may have such a name, whichever is created or rena
 
 Each argument of an R-tree or Geopoly table must declare one column, and none may be a `PRIMARY KEY`. Otherwise, SQLite could crash or report corruption.
 
-FTS5's `contentless_unindexed` option is rejected if it needs a shadow table, because SQLite doesn't rename that table.
+FTS5's `contentless_unindexed` option is rejected if it needs a shadow table, because a dump would omit that table.
 
 Queries may read shadow tables. An index, foreign key, trigger, view or other virtual table may not refer to one, because
 that can crash SQLite. Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or

@@ -1,7 +1,5 @@
 """An instrumented SQLite that records uses of the clock and of random numbers."""
 
-from __future__ import annotations
-
 import uuid
 
 import apsw
@@ -62,7 +60,7 @@ class Witness:
         self.functions.clear()
         try:
             count = apsw.ext.query_info(self.connection, text).bindings_count
-        except (apsw.Error, UnicodeEncodeError):
+        except apsw.Error, UnicodeEncodeError:
             return False
         self.connection.execute("SAVEPOINT witness")
         try:

@@ -4,8 +4,6 @@
 The differential test runs them on a real SQLite database with `SCHEMA`.
 """
 
-from __future__ import annotations
-
 SCHEMA = """
 CREATE TABLE t(a PRIMARY KEY, b, c TEXT, d REAL);
 CREATE TABLE u(a INTEGER PRIMARY KEY, b UNIQUE, c);

@@ -1,7 +1,5 @@
 """Permission checks, and changes to users and grants."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.sql import access

@@ -1,7 +1,5 @@
 """The allowlist classifies every PRAGMA, function and module of the bundled SQLite."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import apsw

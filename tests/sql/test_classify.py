@@ -1,7 +1,5 @@
 """Classifying statements by their leading keywords."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

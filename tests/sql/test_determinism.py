@@ -1,7 +1,5 @@
 """The validation result of each sample statement, in pinned and strict mode."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.sql.classify import DeterminismMode, Deterministic, Pinned, Rejected, StatementKind

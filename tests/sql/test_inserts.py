@@ -2,8 +2,6 @@
 original.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

@@ -1,7 +1,5 @@
 """A write can't depend on the column names that SQLite chooses at random."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

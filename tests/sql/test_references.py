@@ -1,7 +1,5 @@
 """Table references that SQLite's authorizer does not report."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.sql.references import joined_tables, tables_read

@@ -1,7 +1,5 @@
 """Validating statements whose lists differ only in their length."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Validating the parameters of a request."""
 
-from __future__ import annotations
-
 import datetime
 import math
 from typing import Any

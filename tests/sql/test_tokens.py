@@ -1,7 +1,5 @@
 """The tokenizer and the statement splitter agree with SQLite."""
 
-from __future__ import annotations
-
 import sqlite3
 
 import apsw

@@ -1,7 +1,5 @@
 """Parsing with sqlglot: coverage, caching, limits, and statements that it cannot parse."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import time

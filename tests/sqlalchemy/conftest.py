@@ -1,7 +1,5 @@
 """Fixtures that provide engines on real nodes. Each test file gets its own cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING
 

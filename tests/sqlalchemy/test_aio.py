@@ -1,7 +1,5 @@
 """Tests for the `raftsql+aio://` dialect."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Alembic upgrades, downgrades, batch mode and failed migrations."""
 
-from __future__ import annotations
-
 from io import StringIO
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The number of statements in a flush, and the IDs that its objects get."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

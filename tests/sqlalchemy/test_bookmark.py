@@ -1,7 +1,5 @@
 """Sharing of bookmarks between the connections of a pool."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

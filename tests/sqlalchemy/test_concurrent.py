@@ -1,7 +1,5 @@
 """Tests for the SQLAlchemy dialect with `isolation_level="CONCURRENT"`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """pandas and Polars, used with an engine and with a driver connection."""
 
-from __future__ import annotations
-
 import datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Rebuilding and dropping tables that other tables reference."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("sqlalchemy")

@@ -1,7 +1,5 @@
 """SQLAlchemy on a three-node cluster whose leader is killed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Consistency checks for the feature lists of the dialect suite."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("sqlalchemy")

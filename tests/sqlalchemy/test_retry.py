@@ -1,7 +1,5 @@
 """`run_transaction` retries a transaction from the start if the cluster rolls it back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The guide's recipe for spreading reads, on blocking and asyncio engines."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from itertools import count

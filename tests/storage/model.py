@@ -3,8 +3,6 @@
 Steps are relative to the model's current state, so every sequence of steps is valid.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the batch encoding and its checksums."""
 
-from __future__ import annotations
-
 import pytest
 from crc32c import crc32c
 

@@ -2,8 +2,6 @@
 contents.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 

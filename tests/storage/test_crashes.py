@@ -1,7 +1,5 @@
 """Injects a fault at every file system call, and checks that each journal operation is atomic."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 
@@ -58,7 +56,7 @@ def play(files: MemoryFiles, steps: tuple[Step, ...], model: Model) -> list[Mode
     """
     try:
         journal = opened(files)
-    except (JournalPoisoned, PowerLoss):
+    except JournalPoisoned, PowerLoss:
         return [model]
     assert contents(journal) == model
     for step in steps:
@@ -66,7 +64,7 @@ def play(files: MemoryFiles, steps: tuple[Step, ...], model: Model) -> list[Mode
             after = apply_step(journal, model, step)
             if isinstance(step, Reopen):
                 journal = opened(files)
-        except (JournalPoisoned, PowerLoss):
+        except JournalPoisoned, PowerLoss:
             return [model, model.after(step)]
         model = after
     return [model]
@@ -129,7 +127,7 @@ def test_power_loss_during_recovery_loses_no_acknowledged_data() -> None:
             )
             try:
                 model = contents(opened(files))
-            except (PowerLoss, JournalPoisoned):
+            except PowerLoss, JournalPoisoned:
                 files.crash(rng)
                 model = recovered(files, allowed)
                 [model] = play(files, AFTERWARDS, model)

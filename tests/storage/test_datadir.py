@@ -1,7 +1,5 @@
 """Tests of the data directory's identity file and lock."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random
@@ -99,7 +97,7 @@ def test_creation_is_atomic_under_faults(fault: Fault) -> None:
         files.fail_at(call, fault)
         try:
             DataDir.create(directory, files, IDENTITY).close()
-        except (OSError, PowerLoss):
+        except OSError, PowerLoss:
             files.forget_faults()
             files.crash(Random(call))
         files.forget_faults()

@@ -1,7 +1,5 @@
 """Tests that the real file system and the in-memory one behave the same way."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Example-based tests of the journal's operations."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

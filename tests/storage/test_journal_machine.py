@@ -1,7 +1,5 @@
 """A property-based test of random journal operations, faults and crashes against a model."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that reads return correct entries while another thread saves and compacts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests of metadata files: atomic replacement and checksums."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of the journal's recovery from the files that it finds at startup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

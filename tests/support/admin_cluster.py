@@ -1,7 +1,5 @@
 """A cluster for testing admin commands, and functions that tamper with a node's database file."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The archive key of test clusters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 KEY = b"0123456789abcdef" * 4

@@ -3,8 +3,6 @@
 The caller decides how long the threads take. The read views are those of a real `WorkerPool`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,12 +1,10 @@
 """Runs a node with its console in-process, and provides a minimal HTTP client with cookies."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -227,6 +225,5 @@ async def served(directory: Path, *flags: str) -> AsyncIterator[Served]:
 def abort_connections() -> None:
     """Abort all connections that the current test has opened."""
     for writer in _opened:
-        with suppress(AttributeError):  # Python 3.11.2 can't abort a TLS transport that is closed.
-            writer.transport.abort()
+        writer.transport.abort()
     _opened.clear()

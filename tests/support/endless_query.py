@@ -1,7 +1,5 @@
 """Checks that a real node starts and stops a query that never ends."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A fake Raft log, a state machine harness, and helpers that inspect database files."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import weakref

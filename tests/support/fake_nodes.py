@@ -4,8 +4,6 @@ Each node records the messages and events that it receives. Tests use `until` to
 or an event.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

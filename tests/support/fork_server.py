@@ -13,8 +13,6 @@ its nodes, and a forked node has it start its databases. The tests of `raftsql u
 and the upgrade tests start ordinary processes instead.
 """
 
-from __future__ import annotations
-
 import atexit
 import fcntl
 import gc

@@ -1,7 +1,5 @@
 """Calls a node's gRPC service methods directly, without a gRPC server."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -8,19 +8,17 @@ one of its databases exits. Python's fault handler reports a crash of any other 
 read worker.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tests.support.fork_server import ForkedProcess
 
-Process: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
+type Process = subprocess.Popen[bytes] | ForkedProcess
 
 # Patterns for the errors that several tests provoke.
 CORRUPTED_DATABASE: Final = "the database is corrupted"

@@ -9,11 +9,8 @@ The handler makes its own signal pending again, so the interpreter calls it at e
 There is no timer and no tracing, and the collector is off while the operation runs.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
-import dis
 import gc
 import signal
 import sys
@@ -55,12 +52,6 @@ class _Pending:
 _pending: Final = _Pending()
 
 
-def _is_gap_of_interpreter(frame: Any) -> bool:
-    """Return whether `frame` is where Python 3.14 leaks a lock that `with` has just taken."""
-    previous = dis.opname[frame.f_code.co_code[max(0, frame.f_lasti - 2)]]
-    return sys.version_info[:2] == (3, 14) and previous == "LOAD_SPECIAL"
-
-
 class Point:
     """One run of an operation, which is interrupted at the point with the given number."""
 
@@ -86,7 +77,7 @@ class Point:
         self._check()
 
     @types.coroutine
-    def run_async(self, operation: Coroutine[Any, Any, Any]) -> Generator[Any, Any, None]:
+    def run_async(self, operation: Coroutine[Any, Any, Any]) -> Generator[Any, Any]:
         """Like `run`, for a coroutine. The event loop and its callbacks are not interrupted."""
         resume, value = operation.send, None
         try:
@@ -131,7 +122,7 @@ class Point:
     def _handle(self, number: int, frame: Any) -> None:
         if self.place or self._is_paused or not self._is_active or frame.f_globals is globals():
             return
-        if self._left > 0 or _is_gap_of_interpreter(frame):
+        if self._left > 0:
             self._left -= 1
             _pending[number]
             return

@@ -1,7 +1,5 @@
 """Reports the logs that a failed test leaves behind, and removes the files of passed modules."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Generator
 from contextlib import suppress

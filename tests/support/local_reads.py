@@ -1,7 +1,5 @@
 """Helpers for testing local reads."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Markers for parametrized tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

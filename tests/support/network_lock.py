@@ -5,8 +5,6 @@ and remove interfaces. Browser tests therefore take the lock in shared mode, and
 take it exclusively.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

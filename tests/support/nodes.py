@@ -7,8 +7,6 @@ the same flags and identifies them by number.
 Closing a node fails if it has had an undeclared exit or error. See `incidents`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal
@@ -18,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from raftsql_common import frames
 from raftsql_driver.conninfo import parse
@@ -30,8 +28,6 @@ from tests.support.incidents import Monitor, Process
 from tests.support.ports import free_port, free_ports
 from tests.support.raw_client import RawClient
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
-
-T = TypeVar("T")
 
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
@@ -486,7 +482,7 @@ class Nodes:
 
         return self.wait_until(check, f"a leader with {voters} voters", seconds)
 
-    def wait_until(
+    def wait_until[T](
         self, condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> T:
         """Wait for a condition. On timeout, include the nodes' logs in the error."""

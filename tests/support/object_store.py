@@ -1,7 +1,5 @@
 """An in-memory server that implements the subset of the S3 API that backups use."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ With TLS, a node also listens on its peer port, 1,000 above its client port. Onl
 thousands are allocated, so each port comes with a peer port that nothing else is given.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

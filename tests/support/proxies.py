@@ -1,7 +1,5 @@
 """TCP proxies that balance connections, or corrupt or hold back the data that a node sends."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Sequence

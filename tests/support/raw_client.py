@@ -1,7 +1,5 @@
 """A minimal blocking client of the driver protocol, for tests that send frames or raw bytes."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import deque

@@ -1,7 +1,5 @@
 """HTTP/2 frames (RFC 9113), for tests that send traffic that a gRPC library would never produce."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from typing import Final

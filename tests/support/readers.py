@@ -4,13 +4,10 @@
 inline, before using a worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -27,8 +24,6 @@ from raftsql.replica.reads.worker_pool import ReadView, WorkerPool
 from raftsql.replica.requests import Read
 from raftsql.sql.access import Access
 from raftsql_common.stored_types import ErrorCode, Failed, Parameters
-
-T = TypeVar("T")
 
 
 class InProcessWorker:
@@ -87,7 +82,7 @@ def fail(error: BaseException) -> None:
     raise error
 
 
-def with_schema(read: Callable[..., T], *arguments: object) -> T:
+def with_schema[T](read: Callable[..., T], *arguments: object) -> T:
     """Call a method of the replica's `Readers`, and load the schema first if that is necessary."""
     try:
         return read(*arguments)

@@ -1,7 +1,5 @@
 """Runs a single-node cluster with a real event loop, real threads and real files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A cluster of real processes with TLS certificates and users."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers that parse node settings and run a `NodeServer` in the test process."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

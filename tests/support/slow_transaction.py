@@ -1,7 +1,5 @@
 """Makes a real node abort a transaction for exceeding its time limit."""
 
-from __future__ import annotations
-
 import raftsql
 
 FLAGS = ("--transaction-timeout-ms", "1000")

@@ -1,7 +1,5 @@
 """Helpers that create and validate snapshot and backup files."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

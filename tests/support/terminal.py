@@ -4,8 +4,6 @@ A background thread emulates the terminal with pyte. The thread replies to curso
 immediately, as a real terminal does. The program would mistake a late reply for keyboard input.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

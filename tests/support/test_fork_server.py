@@ -1,7 +1,5 @@
 """Tests that a forked process behaves like a `subprocess.Popen`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """The check for exits and errors that a test has not declared."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

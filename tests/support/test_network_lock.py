@@ -1,7 +1,5 @@
 """The lock that separates browser tests from tests that change network interfaces."""
 
-from __future__ import annotations
-
 import fcntl
 import threading
 from pathlib import Path

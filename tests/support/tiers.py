@@ -4,8 +4,6 @@ Markers are known only after a module has been imported. To save that time, `--t
 modules whose source shows that they have no fast test. Every other run checks that shortcut.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ The driver uses the global tracer provider, which can be set only once per proce
 its own provider. All providers send their spans to the same exporter.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache

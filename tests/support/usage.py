@@ -3,8 +3,6 @@
 All values are zero for a process that has exited.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -44,7 +42,7 @@ def descriptors(pid: int) -> int:
     """Return the number of a process's open file descriptors."""
     try:
         return len(os.listdir(f"/proc/{pid}/fd"))
-    except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last is for a zombie.
+    except FileNotFoundError, ProcessLookupError, PermissionError:  # The last is for a zombie.
         return 0
 
 
@@ -63,5 +61,5 @@ def family(pids: Iterable[int]) -> list[int]:
 def _read(path: Path) -> str:
     try:
         return path.read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""

@@ -1,7 +1,5 @@
 """An event loop that skips its waits, for tests without threads or sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine

@@ -1,13 +1,9 @@
 """Waits for a condition: `wait_until` in blocking code, and `until` in coroutines."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 WAIT_TIMEOUT_SECONDS: Final = 60.0
 """Default timeout in seconds for any wait.
@@ -21,7 +17,9 @@ ASYNC_POLL_SECONDS: Final = 0.001
 """The interval for coroutines is shorter, because most of them only check their own process."""
 
 
-def wait_until(condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
+def wait_until[T](
+    condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS
+) -> T:
     """Poll `condition` and return its first truthy result.
 
     `what` describes the condition in the timeout error.
@@ -34,7 +32,7 @@ def wait_until(condition: Callable[[], T], what: str, seconds: float = WAIT_TIME
     return result
 
 
-async def until(condition: Callable[[], T], what: str = "a condition") -> T:
+async def until[T](condition: Callable[[], T], what: str = "a condition") -> T:
     """Like `wait_until`, but let the event loop run between the polls."""
     deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
     while not (result := condition()):

@@ -11,8 +11,6 @@ the test's process:
 `only_path` marks a test to which one of the variants doesn't apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, Final, Literal
 
@@ -61,7 +59,7 @@ def write_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Fail the inline variant of a test if only its fixtures have used the inline path."""
     statements = item.stash.get(_INLINE_STATEMENTS, None)
     if statements is not None:

@@ -1,7 +1,5 @@
 """The supervision of background work, on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Slow work finishes, and stalled work fails."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

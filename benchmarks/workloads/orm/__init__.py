@@ -6,8 +6,6 @@ background, because each commit empties SQLite's page caches.
 Importing another module of this package configures Django, so these are imported on first use.
 """
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The classes of statements that Django sends."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import cache
 from itertools import cycle

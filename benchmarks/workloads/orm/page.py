@@ -4,8 +4,6 @@ Each request goes through Django's WSGI handler, the middleware, the ORM and a t
 applications, the template causes about half of the queries.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from django.core.handlers.wsgi import WSGIHandler

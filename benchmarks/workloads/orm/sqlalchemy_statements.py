@@ -1,7 +1,5 @@
 """The classes of statements that SQLAlchemy sends. It reflects the tables that Django created."""
 
-from __future__ import annotations
-
 from functools import cache
 from random import Random
 

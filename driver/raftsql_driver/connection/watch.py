@@ -4,17 +4,15 @@ A watch long-polls a node for the changes after a position. The position is the 
 A watch can therefore resume on another node, or in another process that has stored the position.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from datetime import UTC, datetime
-from typing import Any, Final, Generic, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import json
 
 from raftsql_common import frames
 from raftsql_driver.errors import InvalidType
-from raftsql_driver.execution.cursor_base import ConnectionT
+from raftsql_driver.execution.cursor_base import HasState
 from raftsql_driver.failover.retries import Retries, next_id, unpack_result
 from raftsql_driver.steps import Request, Steps
 
@@ -73,7 +71,7 @@ def _json_row(row: dict[str, Any] | None) -> dict[str, Any] | None:
     }
 
 
-class BaseWatch(Generic[ConnectionT]):
+class BaseWatch[ConnectionT: HasState]:
     """Fetches the changes after a position, and returns them one transaction at a time."""
 
     def __init__(

@@ -1,7 +1,5 @@
 """Runs the queries of a request on any node or a local replica, after one read barrier."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The backend's feature flags, and the tests in Django's own suite that don't apply to raftsql."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django import VERSION

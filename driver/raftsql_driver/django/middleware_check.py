@@ -1,7 +1,5 @@
 """Warns about a missing retry middleware, in commands such as `runserver` and `migrate`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

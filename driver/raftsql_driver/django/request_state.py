@@ -5,8 +5,6 @@ it. Nothing that was derived from the body is therefore reused. Instead, the raw
 it is read, and each attempt parses it again.
 """
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile

@@ -6,15 +6,13 @@ to run again too. This module retries a function, a whole HTTP request, or the s
 session.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseServerError
@@ -27,8 +25,6 @@ from raftsql_driver.errors import SerializationFailure, TransactionLost
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 from raftsql_driver.transactions.transaction_client import SERIALIZABLE
 
-T = TypeVar("T")
-
 logger: Final = logging.getLogger("raftsql.django")
 
 _LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
@@ -36,7 +32,7 @@ _LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
 first read, so the retry can't conflict with other clients."""
 
 
-def run_transaction(
+def run_transaction[T](
     work: Callable[[], T], *, using: str = DEFAULT_DB_ALIAS, max_retries: int = MAX_RETRIES
 ) -> T:
     """Call a function in a serializable transaction, and retry after a conflict or a failover.
@@ -196,7 +192,7 @@ class RetryMiddleware:
         return _RolledBack(rollback)
 
 
-def _save_session(request: HttpRequest, save: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+def _save_session[T](request: HttpRequest, save: Callable[..., T], *args: Any, **kwargs: Any) -> T:
     """Call a session's `save` method, and retry if its own transaction is rolled back."""
     retries = TransactionRetries(MAX_RETRIES, lambda error: True)
     while True:

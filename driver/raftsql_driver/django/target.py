@@ -1,7 +1,5 @@
 """Translates an entry in `DATABASES` to the arguments of `connect`."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured

@@ -10,8 +10,6 @@ cluster acquires the lock for a savepoint. Two options change this:
   acquires the lock, regardless of the isolation level.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftsql_common.frames import Begin, Run

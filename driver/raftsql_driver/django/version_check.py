@@ -1,7 +1,5 @@
 """Warns about an untested release of Django, in `migrate`, `test` and `check --database`."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import django

@@ -1,7 +1,5 @@
 """Copies the cluster's database into a local SQLite database, for `Connection.backup()`."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

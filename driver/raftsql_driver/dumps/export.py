@@ -4,18 +4,16 @@
 text or execute them. It uses ordinary queries, so it needs only the permission to read the tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raftsql_common.exact_rows import Query, tagged_rows
 from raftsql_common.tokens import WORD, ascii_upper, literal, quoted, terminated, tokenize
 from raftsql_driver.dumps.loader import VirtualTable
 from raftsql_driver.errors import NotSupportedError
 
-Warn: TypeAlias = Callable[[str], None]
+type Warn = Callable[[str], None]
 
 MAX_INSERT_ROWS: Final = 200
 """Maximum number of rows per INSERT. Loading a dump costs one round trip per statement."""
@@ -78,7 +76,7 @@ class InsertRows(NamedTuple):
             yield f"{self.insert}{','.join(batch)};\n"
 
 
-Step: TypeAlias = RunStatement | InsertRows
+type Step = RunStatement | InsertRows
 
 
 def _reject(problem: str) -> None:

@@ -9,8 +9,6 @@ because invalid contents can crash SQLite.
 tables. At the end of the dump, the virtual table replaces them, and the text is indexed again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

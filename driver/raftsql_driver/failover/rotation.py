@@ -11,8 +11,6 @@ leader would advance the bookmark, and the next read would wait for its follower
 The choice of a node never affects what a read must see, because each read carries the bookmark.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

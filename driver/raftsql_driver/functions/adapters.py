@@ -1,7 +1,5 @@
 """Registers callbacks with APSW, so that they behave and fail as they do in sqlite3."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress

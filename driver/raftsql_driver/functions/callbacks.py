@@ -9,15 +9,12 @@ with a built-in name, or a time zone, because it has its own. The driver therefo
 two in the schema as well, since a statement can reach them through a view, a trigger or a default.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import pairwise
-from types import MappingProxyType
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 from raftsql_common.tokens import (
     OPERATOR,
@@ -34,9 +31,9 @@ from raftsql_common.tokens import (
 from raftsql_driver.constants import BUILT_IN_COLLATIONS, BUILT_IN_FUNCTIONS, TIME_ZONE_FUNCTIONS
 from raftsql_driver.errors import Error, NotSupportedError
 
-CallbackKind: TypeAlias = Literal["function", "collation"]
+type CallbackKind = Literal["function", "collation"]
 
-CallbackForm: TypeAlias = Literal["scalar", "aggregate", "window", "collation"]
+type CallbackForm = Literal["scalar", "aggregate", "window", "collation"]
 
 
 class CallbackKey(NamedTuple):
@@ -59,9 +56,9 @@ class Callback(NamedTuple):
     is_deterministic: bool = False
 
 
-Callbacks: TypeAlias = Mapping[CallbackKey, Callback]
+type Callbacks = Mapping[CallbackKey, Callback]
 
-NO_CALLBACKS: Final[Callbacks] = MappingProxyType({})
+NO_CALLBACKS: Final[Callbacks] = frozendict()
 
 
 class SchemaRow(NamedTuple):
@@ -134,9 +131,9 @@ class ClientFeatures:
     """Whether `use_schema` must be called before `need`."""
     schema_version: int | None = None
     """The version of the schema at the last check."""
-    _in_queries: Mapping[str, Need] = MappingProxyType({})
+    _in_queries: Mapping[str, Need] = frozendict()
     """The features that reading a table or view needs, by its uppercase name."""
-    _in_writes: Mapping[str, Need] = MappingProxyType({})
+    _in_writes: Mapping[str, Need] = frozendict()
     """The features that a write may need if it names a table or view."""
 
     def register(self, key: CallbackKey, callback: Callback | None) -> None:

@@ -12,8 +12,6 @@ collations and query plans are the same. SQLite itself tells which of them the q
 This module does no network I/O. `functions.executor` fetches the rows.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -5,8 +5,6 @@ it with ordinary queries. The user's permissions, the consistency level and an o
 therefore apply as they would to the query itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final

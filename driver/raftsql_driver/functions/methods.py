@@ -8,14 +8,12 @@ Registering an authorizer raises an error instead. An authorizer applies to ever
 ignoring the authorizer would allow statements that the application forbids.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import PurePath
-from typing import Any, Concatenate, Final, ParamSpec
+from typing import Any, Concatenate, Final
 
 from raftsql_common.tokens import ascii_upper
 from raftsql_driver.constants import (
@@ -27,8 +25,6 @@ from raftsql_driver.execution.executor import Executor
 from raftsql_driver.functions.callbacks import Callback, CallbackForm, CallbackKey, CallbackKind
 from raftsql_driver.functions.executor import FunctionExecutor
 from raftsql_driver.state import ConnectionState
-
-P = ParamSpec("P")
 
 _MAX_NAME_BYTES: Final = 255
 
@@ -217,7 +213,7 @@ class CallbackMethods:
             )
 
 
-def _awaitable(
+def _awaitable[**P](
     method: Callable[Concatenate[Any, P], None],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]:
     @functools.wraps(method)

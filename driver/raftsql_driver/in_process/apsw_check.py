@@ -1,7 +1,5 @@
 """Checks that this process has the nodes' version of SQLite, before a module imports APSW."""
 
-from __future__ import annotations
-
 from raftsql_driver.constants import sqlite_version, sqlite_version_info
 from raftsql_driver.errors import InterfaceError
 

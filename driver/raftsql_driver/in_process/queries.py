@@ -1,7 +1,5 @@
 """What local reads and copies share to run a query as a node does. This module needs APSW."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from typing import Any, Final

@@ -9,8 +9,6 @@ continues as follows:
 - Any other query goes to the cluster.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final

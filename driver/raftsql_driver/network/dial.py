@@ -4,14 +4,12 @@ Only the lookup of a host name needs another thread, because `getaddrinfo` has n
 thread ends with the lookup, and uses nothing that the caller has to release.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from raftsql_common import platform, routing
 from raftsql_common.platform import monotonic
@@ -19,9 +17,7 @@ from raftsql_driver.errors import Unavailable
 from raftsql_driver.network.protocol import Handshake, SharedCredentials
 from raftsql_driver.network.race import DialTarget, Race, Stage
 
-T = TypeVar("T")
-
-Waits: TypeAlias = Generator[int, None, T]
+type Waits[T] = Generator[int, None, T]
 """A computation that yields the poll events for which it waits, or 0 during a lookup."""
 
 POLL_S: Final = 0.02
@@ -163,7 +159,7 @@ class BlockingAttempt:
         return data
 
 
-def _when_ready(opened: socket.socket, call: Callable[[], T]) -> Waits[T]:
+def _when_ready[T](opened: socket.socket, call: Callable[[], T]) -> Waits[T]:
     """Repeat a call until the socket has enough input. A handshake can't fill its output buffer."""
     while True:
         try:

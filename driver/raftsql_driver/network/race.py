@@ -13,13 +13,11 @@ As in Happy Eyeballs (RFC 8305), attempts race each other:
    name server, link or client only takes longer.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from enum import StrEnum
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftsql_driver.errors import Unavailable
 
@@ -69,10 +67,7 @@ class Attempt(Protocol):
     def close(self) -> None: ...
 
 
-A = TypeVar("A", bound=Attempt)
-
-
-class Race(Generic[A]):
+class Race[A: Attempt]:
     """Decides when to start and to close the attempts to connect to one of several nodes."""
 
     def __init__(

@@ -1,7 +1,5 @@
 """Finds the check constraints that a migration must not add with ALTER TABLE."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

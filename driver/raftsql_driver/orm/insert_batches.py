@@ -1,7 +1,5 @@
 """Limits the size of the multi-row INSERT statements that SQLAlchemy and Django generate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import accumulate
 from typing import Any, Final

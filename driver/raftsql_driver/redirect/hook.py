@@ -115,7 +115,7 @@ def _redirecting(original: Any) -> Any:
         if must_exist and not os.path.exists(path) and not connection.has_tables(url):
             raise connection.missing_file_error()
         target = connection.RedirectTarget(url, is_read_only, functools.partial(_touch, path))
-        factory = kwargs.get("factory", args[4] if len(args) > 4 else sqlite3.Connection)
+        factory = kwargs.get("factory", sqlite3.Connection)
         if isinstance(factory, type):
             opened = connection.connect(target, database, *args, **kwargs)
         else:

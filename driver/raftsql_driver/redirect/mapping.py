@@ -1,7 +1,5 @@
 """Validates redirects, and applies them to this process and its children."""
 
-from __future__ import annotations
-
 import atexit
 import json
 import os
@@ -9,19 +7,17 @@ import shlex
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from raftsql_common.file_header import SQLITE_FILE
 from raftsql_driver import conninfo
 from raftsql_driver.errors import InvalidType, InvalidValue, ProgrammingError, describe_type
 from raftsql_driver.redirect import hook
 
-PathT = TypeVar("PathT", bound=str | os.PathLike[str])
-
 _STARTUP_DIRECTORY: Final = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 
 
-def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
+def redirect_sqlite3[PathT: str | os.PathLike[str]](mapping: Mapping[PathT, str], /) -> None:
     """Make `sqlite3.connect()` open a cluster instead of certain files. This is experimental.
 
     Other files and `:memory:` still use SQLite. The redirects also apply to libraries that call

@@ -4,8 +4,6 @@ Programs count its rows to find out whether the database is new. SQLite lets no 
 of the schema table, but a common table expression can.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Final
 

@@ -4,8 +4,6 @@ SQLAlchemy runs its blocking code in a greenlet. The adapters in this module giv
 blocking interface, and implement each call by awaiting the asyncio driver.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ replaces the implementation for every SQLite dialect, so the class extends the p
 changes nothing for other drivers.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

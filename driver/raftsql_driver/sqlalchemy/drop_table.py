@@ -10,8 +10,6 @@ libraries rely on this default, in two cases:
 a comment instead. The connection's settings never change.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from sqlalchemy import MetaData, Table
@@ -51,6 +49,6 @@ def _has_no_drop_order(metadata: MetaData) -> bool:
     """
     try:
         *_, (_, ignored) = sort_tables_and_constraints(metadata.tables.values())
-    except (NoReferenceError, CircularDependencyError):
+    except NoReferenceError, CircularDependencyError:
         return False  # `drop_all` would have failed already, so this is a single table.
     return bool(ignored)

@@ -6,8 +6,6 @@ table is recognized by its only column, which has a distinctive name. After such
 connection keeps the longer timeouts until it returns to the pool.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

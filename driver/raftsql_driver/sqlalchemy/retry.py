@@ -5,26 +5,22 @@ from the start. The application passes the transaction's body as a function, whi
 once for each attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session, sessionmaker
+
+# This import requires greenlet, which is optional in SQLAlchemy 2.1.
+lazy from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 
 from raftsql_driver.connection.aio import retry_async
 from raftsql_driver.connection.blocking import retry
 from raftsql_driver.errors import SerializationFailure
 from raftsql_driver.transactions.retries import MAX_RETRIES
 from raftsql_driver.transactions.transaction_client import SERIALIZABLE
-
-if TYPE_CHECKING:  # This import requires greenlet, which is optional in SQLAlchemy 2.1.
-    from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
-
-T = TypeVar("T")
 
 
 def _level(connection: Connection, has_conflicted: bool) -> str:
@@ -57,7 +53,7 @@ def _is_retryable(error: Exception) -> bool:
     return isinstance(error, DBAPIError) and isinstance(error.orig, SerializationFailure)
 
 
-def run_transaction(
+def run_transaction[T](
     begin: Engine | sessionmaker[Any],
     work: Callable[[Any], T],
     *,
@@ -99,7 +95,7 @@ def run_transaction(
     return retry(attempt, max_retries, _is_retryable)
 
 
-async def run_async_transaction(
+async def run_async_transaction[T](
     begin: AsyncEngine | async_sessionmaker[Any],
     work: Callable[[Any], Awaitable[T]],
     *,

@@ -7,8 +7,6 @@ The driver encodes all rows into a spool before the transaction begins. A slow i
 can't keep the write lock held, and the chunks can be sent again after a leader failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from raftsql_common.frames import Begin, Run

@@ -1,12 +1,10 @@
 """Decides whether and when a whole transaction is run again."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftsql_driver.errors import TransactionLost, suspected_of_crash
 from raftsql_driver.failover.retries import LostLeaders
@@ -16,7 +14,7 @@ MAX_RETRIES: Final = 10
 
 _MAX_BACKOFF_S: Final = 1.0
 
-IsRetryable: TypeAlias = Callable[[Exception], bool]
+type IsRetryable = Callable[[Exception], bool]
 
 _lost_by_helper: Final[ContextVar[Sequence[LostLeaders]]] = ContextVar("lost_leaders", default=())
 """A list that holds a helper's count during an attempt. It is emptied afterward, because a task

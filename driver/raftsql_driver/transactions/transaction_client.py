@@ -17,8 +17,6 @@ response. If it fails after all, the next statement raises its error, and the tr
 A COMMIT that follows it carries the number of statements too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The initial schema."""
 
-from __future__ import annotations
-
 from django.db import migrations, models
 
 

@@ -4,8 +4,6 @@ The kind is derived from the category of a SQL error, or from the gRPC status of
 Responses never contain tracebacks, file paths or passwords.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ are sent with backpressure, only as fast as the client reads them. If the client
 response disconnects, the work that produces the response is canceled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ipaddress
@@ -14,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from contextlib import aclosing
 from functools import cache, lru_cache
 from types import NoneType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from starlette.requests import ClientDisconnect
@@ -24,7 +22,6 @@ from starlette.types import Receive, Scope, Send
 from raftsql.api.common.errors import HttpError, bad_request
 from raftsql.api.host import Host
 
-T = TypeVar("T")
 Headers = Mapping[bytes, bytes]
 Parameters = list[Any] | dict[str, Any] | None
 
@@ -243,7 +240,7 @@ class StreamedResponse(Response):
     """
 
     def __init__(
-        self, content: AsyncGenerator[bytes, None], media_type: str,
+        self, content: AsyncGenerator[bytes], media_type: str,
         headers: Mapping[str, str] | None = None,
         *, until: asyncio.Event, done: Callable[[], Awaitable[object]] | None = None,
     ) -> None:  # fmt: skip
@@ -258,7 +255,7 @@ class StreamedResponse(Response):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             await while_connected(receive, self._send(send), self._until)
-        except (ResponseAborted, ClientDisconnect):
+        except ResponseAborted, ClientDisconnect:
             pass
         finally:
             await self._content.aclose()
@@ -275,7 +272,7 @@ class StreamedResponse(Response):
         await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-async def while_connected(
+async def while_connected[T](
     receive: Receive, work: Coroutine[Any, Any, T], until: asyncio.Event | None = None
 ) -> T:
     """Await `work` and return its result.

@@ -1,7 +1,5 @@
 """Request handlers for logging in and out."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ The actions call the same Admin service as the command line does, so the same pe
 the same audit records are written.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from datetime import UTC, datetime
 from functools import partial
@@ -169,7 +167,7 @@ async def backup(request: ConsoleRequest) -> Response:
     )
 
 
-async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
+async def _first_bytes(parts: AsyncGenerator[Any]) -> Any:
     """Wait for the first part of the backup that contains data.
 
     The HTTP response starts only after that part arrives, so an earlier error can still set the
@@ -182,8 +180,8 @@ async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
 
 
 async def _file(
-    first: Any, parts: AsyncGenerator[Any, None], login: BrowserLogin
-) -> AsyncGenerator[bytes, None]:
+    first: Any, parts: AsyncGenerator[Any], login: BrowserLogin
+) -> AsyncGenerator[bytes]:
     yield first.data
     try:
         async for part in parts:

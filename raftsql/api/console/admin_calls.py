@@ -1,7 +1,5 @@
 """In-process calls to the node's Admin service on behalf of a console user."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -51,7 +49,7 @@ class AdminCalls:
 
     async def stream(
         self, name: str, message: Any, caller: Caller | None, peer: str
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         with self._call(name, caller, peer) as call:
             call.received(message)
             async for response in getattr(self._service, name)(message, LocalContext()):

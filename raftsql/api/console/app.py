@@ -6,8 +6,6 @@ must carry a custom header that other sites cannot send. If the request has an O
 origin must match this host.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Request handlers for the event stream and the timeline."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.responses import Response

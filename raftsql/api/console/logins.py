@@ -6,8 +6,6 @@ the user still exists. Queries and transactions always belong to a login, so a c
 users creates anonymous logins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets
@@ -88,7 +86,7 @@ class BrowserLogin:
             await self._sessions.store.drop(transaction)
 
     @asynccontextmanager
-    async def lend(self, transaction: str | None = None) -> AsyncGenerator[SqlSession, None]:
+    async def lend(self, transaction: str | None = None) -> AsyncGenerator[SqlSession]:
         """Borrow a session for the duration of a block."""
         session = self.borrow(transaction)
         try:

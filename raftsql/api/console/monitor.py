@@ -8,8 +8,6 @@ While no tab is open, the monitor polls less often, only to record alerts, and k
 open. A tab that reads slowly receives only the latest state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
@@ -124,7 +122,7 @@ async def _request_status(polled: PolledMember, dialer: Dialer) -> None:
             response = await AdminStub(channel).Status(request, metadata=dialer.metadata)
             seconds = loop.time() - started
         status = msgspec.convert(to_dict(response), NodeStatus)
-    except (TimeoutError, grpc.aio.AioRpcError, msgspec.DecodeError):
+    except TimeoutError, grpc.aio.AioRpcError, msgspec.DecodeError:
         return
     polled.update(status, seconds)
 
@@ -441,7 +439,7 @@ class Monitor:
         except Exception as error:
             send({"error": as_http_error(error).as_json()})
 
-    async def listen(self, login: BrowserLogin, table: str = "") -> AsyncGenerator[bytes, None]:
+    async def listen(self, login: BrowserLogin, table: str = "") -> AsyncGenerator[bytes]:
         """Yield server-sent events until the login closes, including rows of `table` if given."""
         listener = Subscriber(login.caller)
         self.listeners.add(listener)

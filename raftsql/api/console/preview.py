@@ -3,8 +3,6 @@
 A live preview is refreshed after every change to the table.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import suppress
@@ -33,7 +31,7 @@ LIVE_SHARE: Final = 0.1
 TIMEOUT_SECONDS: Final = 10.0
 
 
-async def live_table(login: BrowserLogin, name: str) -> AsyncGenerator[dict[str, Any], None]:
+async def live_table(login: BrowserLogin, name: str) -> AsyncGenerator[dict[str, Any]]:
     """Yield a preview of a table immediately, and again after every change to the table."""
     async with login.lend() as session:
         await session.watch(name).begin()

@@ -5,8 +5,6 @@ A number that JavaScript cannot represent exactly is sent as a tagged string, su
 Exports are never truncated.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Request handlers for the schema view: tables, views, indexes, triggers and table previews."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec
@@ -70,14 +68,14 @@ async def _columns(session: SqlSession, tables: list[Any]) -> list[Any]:
     """
     try:
         return await _read(session, COLUMNS)
-    except (TimedOut, Unavailable):
+    except TimedOut, Unavailable:
         raise
     except OperationalError:
         columns = await _read(session, COLUMNS_OF_TABLES)
     for name in [name for name, kind in tables if kind != "table"]:
         try:
             columns += await _read(session, COLUMNS_OF_ONE, [name])
-        except (TimedOut, Unavailable):
+        except TimedOut, Unavailable:
             raise
         except OperationalError:
             continue  # List the view with its definition but without columns.

@@ -1,7 +1,5 @@
 """The state that the console's request handlers share, and the request object they receive."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from time import monotonic

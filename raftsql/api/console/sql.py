@@ -5,15 +5,13 @@ each other. Rows are fetched only as fast as the browser reads them, so memory u
 the size of the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
 from time import perf_counter
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from starlette.responses import Response
@@ -48,8 +46,6 @@ from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.errors import Error, TimedOut, Unavailable
 from raftsql_driver.sql.statements import numbered_parameters
 from raftsql_shell.output import find_position
-
-T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 60.0
 """Default timeout for executing a statement, and for fetching each further page of its rows."""
@@ -123,7 +119,7 @@ class RunningQuery:
             raise HttpError(409, "conflict", "a query with this ID is already running")
         return cls(request, statements)
 
-    async def lines(self) -> AsyncGenerator[bytes, None]:
+    async def lines(self) -> AsyncGenerator[bytes]:
         """Run the statements, and yield the results as newline-delimited JSON.
 
         The query's ID and resources are released before the last line is sent.
@@ -147,7 +143,7 @@ class RunningQuery:
         await self.close()
         yield json_line(end)
 
-    async def _result_lines(self, statement: ScriptStatement) -> AsyncGenerator[bytes, None]:
+    async def _result_lines(self, statement: ScriptStatement) -> AsyncGenerator[bytes]:
         """Run a statement, yield its columns and rows as JSON lines, and update `_summary`.
 
         Raises HttpError if the statement fails.
@@ -180,7 +176,7 @@ class RunningQuery:
         self._rows = await self.wait(start())
         return self._rows
 
-    async def wait(self, step: Coroutine[Any, Any, T]) -> T:
+    async def wait[T](self, step: Coroutine[Any, Any, T]) -> T:
         """Await a session's call. Raises HttpError if the call fails or the query is canceled."""
         if self._is_canceled:
             step.close()
@@ -329,7 +325,7 @@ def _split_script(sql: str) -> list[ScriptStatement]:
     return statements
 
 
-async def _parse(request: ConsoleRequest, sql: str, work: Callable[[str], T]) -> T:
+async def _parse[T](request: ConsoleRequest, sql: str, work: Callable[[str], T]) -> T:
     """Return `work(sql)`, without blocking the event loop."""
     return await request.login.parser.run(len(sql), partial(work, sql))
 
@@ -371,7 +367,7 @@ async def read_recent(session: SqlSession, sql: str, values: Any, seconds: float
     """Run a query with session consistency, falling back to a stale read if there is no leader."""
     try:
         return await session.read(sql, values, "session", seconds)
-    except (TimedOut, Unavailable):
+    except TimedOut, Unavailable:
         if session.in_transaction:
             raise
         return await session.read(sql, values, "stale", seconds)
@@ -454,7 +450,7 @@ def _returns_no_rows(sql: str) -> bool:
 _WITHOUT_ROWS: Final = (StatementKind.DDL, StatementKind.MAINTENANCE, StatementKind.TRANSACTION)
 
 
-async def _file(query: RunningQuery, rows: RowStream, kind: str) -> AsyncGenerator[bytes, None]:
+async def _file(query: RunningQuery, rows: RowStream, kind: str) -> AsyncGenerator[bytes]:
     """Yield the file's content. On an error, abort the response so that the download fails."""
     file = results.ResultFile([column.name for column in rows.summary.columns or ()], kind)
     try:

@@ -4,13 +4,11 @@ Any node accepts every call. A follower forwards the calls that only the leader 
 may reach only one node, or a load balancer, so a node also relays the calls for another member.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial, wraps
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -58,13 +56,11 @@ _ANY_TABLE_SQL = (
     "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
 )
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-Handler = Callable[["AdminService", Request], Awaitable[Response]]
+type Handler[Request, Response] = Callable[[AdminService, Request], Awaitable[Response]]
 MemberGuard = Callable[[MemberChange, bool], AbstractAsyncContextManager[object]]
 
 
-def on_leader(
+def on_leader[Request, Response](
     seconds: float = MAX_CHANGE_SECONDS, *, repeatable: bool = False
 ) -> Callable[[Handler[Request, Response]], Callable[..., Awaitable[Response]]]:
     """Return a decorator that runs a gRPC method on the leader, whichever node receives the call.

@@ -1,7 +1,5 @@
 """Converts between the messages of database.proto and a session's statements, rows and errors."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message

@@ -3,8 +3,6 @@
 Each call runs in a `SqlSession` of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial

@@ -7,8 +7,6 @@ bytes can't tell such frames from a large request, and the node can't measure gr
 to the user's quota.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 FRAME_SECONDS: Final = 50e-6

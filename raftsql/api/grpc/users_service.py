@@ -5,8 +5,6 @@ contains only encrypted verifiers. Permissions are stored by table name, so the 
 the table exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 import logging

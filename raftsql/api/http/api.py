@@ -4,8 +4,6 @@ Statements run in a `SqlSession`. Logins use the same authenticator and the same
 of any other client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

@@ -1,7 +1,5 @@
 """The state of one SQL request over HTTP, from reading its body to sending its response."""
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Any

@@ -6,8 +6,6 @@ called a *baton*. The client sends the baton with its next request to continue t
 is validated as a whole before any part of it runs.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -519,7 +517,7 @@ async def cursor(exchange: HttpExchange, body: CursorBody) -> ASGIApp:
     session = store.borrow(token, exchange.caller)
     is_finished = False
 
-    async def lines() -> AsyncGenerator[bytes, None]:
+    async def lines() -> AsyncGenerator[bytes]:
         nonlocal is_finished
         yield json_line({"baton": f"{exchange.node}.{token}", "base_url": None})
         succeeded: list[bool] = []
@@ -547,7 +545,7 @@ async def cursor(exchange: HttpExchange, body: CursorBody) -> ASGIApp:
     return StreamedResponse(lines(), "application/x-ndjson", until=ended, done=drop_unfinished)
 
 
-async def _step(session: SqlSession, statement: Stmt, number: int) -> AsyncGenerator[bytes, None]:
+async def _step(session: SqlSession, statement: Stmt, number: int) -> AsyncGenerator[bytes]:
     async with await session.stream(await _prepare(session, statement)) as rows:
         yield json_line({"type": "step_begin", "step": number, "cols": _columns(rows.summary)})
         while statement.want_rows is not False and (lines := await rows.next(_row_lines)):

@@ -5,8 +5,6 @@ is repeated or sent to a different node. Each key identifies a client session wh
 the request carrying that key. A retry receives the original result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import AsyncGenerator
@@ -226,7 +224,7 @@ async def watch(exchange: HttpExchange, _: None) -> ASGIApp:
     )
 
 
-async def _events(watch: AsyncWatch) -> AsyncGenerator[bytes, None]:
+async def _events(watch: AsyncWatch) -> AsyncGenerator[bytes]:
     if watch.position:
         yield b"id: %s\n\n" % watch.position.encode()
     waiting: asyncio.Task[Changes] | None = None

@@ -5,8 +5,6 @@ whose name starts with `sqlite_`, so the system tables are renamed first. The fr
 overwritten with zeros, because the pages contain stored results and secrets.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import apsw

@@ -11,8 +11,6 @@ The work is done in small steps within one read transaction. The caller can stop
 between steps.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path

@@ -9,8 +9,6 @@ in triggers, or a CHECK constraint that never terminates. A restore therefore ha
 3. `install` atomically replaces the live database with the file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -5,8 +5,6 @@ the start of the transaction. The copy has no WAL. The copy includes the system 
 therefore the log position, the membership and the sessions.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable

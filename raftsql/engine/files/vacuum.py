@@ -9,8 +9,6 @@ all of those. A node that can't vacuum its file therefore just keeps the larger 
 3. The backup API overwrites the database with the copy, in one transaction.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

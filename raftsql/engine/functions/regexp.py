@@ -9,8 +9,6 @@ Python's `re` is unsuitable because it can backtrack for exponential time. The `
 timeout, but that timeout doesn't cover compiling the pattern.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any, Final

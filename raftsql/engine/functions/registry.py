@@ -9,8 +9,6 @@ functions are called with NULL arguments. The other scalar functions return NULL
 NULL.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import math
@@ -21,7 +19,7 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from functools import cache, partial
 from importlib import resources
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -56,7 +54,6 @@ DECODE_BYTES: Final = 1 << 20
 
 Value = None | int | float | str | bytes
 
-T = TypeVar("T")
 
 _DATE: Final = re.compile(
     r"\s*(\d{4})-(\d\d?)-(\d\d?)(?:[ T]+(\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d+))?)?"
@@ -573,7 +570,7 @@ def _date_or_duration(value: Value) -> date | timedelta | None:
     return when.date()
 
 
-def _parsed(pattern: re.Pattern[str], build: Callable[..., T], value: Value) -> T | None:
+def _parsed[T](pattern: re.Pattern[str], build: Callable[..., T], value: Value) -> T | None:
     # Limit the length, because matching can take quadratic time.
     is_short = isinstance(value, str) and len(value) <= MAX_DATE_LENGTH
     parsed = pattern.fullmatch(str(value)) if is_short else None
@@ -616,7 +613,7 @@ def _zone(name: str) -> ZoneInfo:
         return ZoneInfo.from_file(file, key=name)
 
 
-def _lookup(table: dict[str, T], name: Value) -> T:
+def _lookup[T](table: dict[str, T], name: Value) -> T:
     parsed = table.get(name) if isinstance(name, str) else None
     if parsed is None:
         choices = ", ".join(table)

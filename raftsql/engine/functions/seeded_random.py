@@ -4,8 +4,6 @@ The splitmix64 generator is implemented here, so that a library upgrade cannot c
 an existing log.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

@@ -22,8 +22,6 @@ connections call it through `SqliteVec`. Python functions can't pass subtypes, s
 don't have `allowlist.TYPED_VECTOR_FUNCTIONS`.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from functools import cache, cached_property, lru_cache

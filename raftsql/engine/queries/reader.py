@@ -5,15 +5,13 @@ Python objects. SQLite decides what counts as a query: an EXPLAIN, or a read-onl
 result columns.
 """
 
-from __future__ import annotations
-
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import apsw
 import msgspec
@@ -40,8 +38,6 @@ from raftsql.sql.access import READS, Permissions, fold_name
 from raftsql.sql.references import joined_tables
 from raftsql_common.stored_types import Column, ErrorCode, Failed, Parameters
 from raftsql_common.tokens import quoted
-
-T = TypeVar("T")
 
 PROGRESS_STEPS: Final = 50_000
 """The number of SQLite VM steps between deadline checks, which is about a millisecond."""
@@ -289,7 +285,7 @@ class Reader:
             raise with_code(apsw.SQLError(NOT_WATCHED), apsw.SQLITE_ERROR)
         return state.position(self.position().index)
 
-    def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
+    def run_internal[T](self, job: Callable[[apsw.Connection], T]) -> T | Failed:
         """Run an internal job without a deadline.
 
         An SQL error is returned as `Failed`, because the user's schema can cause such errors.

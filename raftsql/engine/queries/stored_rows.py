@@ -5,8 +5,6 @@ If the file may not grow further, the client gets the stored pages, and then the
 The file has no name, so it disappears with the worker.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

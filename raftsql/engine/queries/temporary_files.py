@@ -5,8 +5,6 @@ such files, and a node whose disk is full has to stop. A progress handler can't 
 because a few steps can write gigabytes. Instead, a VFS checks the free disk space during writes.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Reads what a statement uses from its bytecode, in which SQLite has resolved every name and
 expanded every view, trigger and generated column."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -6,8 +6,6 @@ cause an election. APSW has no option to inherit the base's files directly, so t
 `xOpen` in the VFS's C structure. SQLite documents that structure, and never changes its layout.
 """
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import closing
 from ctypes import c_int, c_void_p

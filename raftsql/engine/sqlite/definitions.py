@@ -4,13 +4,13 @@ Tokenizing a large schema takes seconds, and most schema changes affect one defi
 therefore analyzes each definition once, and shares the result while any `Schema` contains it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import pairwise
 from typing import Final
 from weakref import WeakValueDictionary
+
+import apsw
 
 from raftsql.engine.sqlite.shadow_tables import Layout, created_layouts, module_arguments
 from raftsql.sql.access import fold_name
@@ -77,7 +77,10 @@ class Definition:
     @cached_property
     def shadow_layouts(self) -> dict[str, Layout]:
         """The shadow tables that SQLite creates for a virtual table. See `created_layouts`."""
-        return created_layouts(self.name, self.module, self.sql)
+        layouts = created_layouts(self.name, self.module, self.sql)
+        if self.contents and (stored := f"{fold_name(self.name)}_content") in layouts:
+            raise apsw.SQLError(f"a dump would omit {stored}; remove contentless_unindexed")
+        return layouts
 
 
 _analyzed: Final[WeakValueDictionary[Row, Definition]] = WeakValueDictionary()

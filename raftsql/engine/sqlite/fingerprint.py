@@ -10,8 +10,6 @@ The floating-point check is a sample, not a proof. The sample uses arguments for
 implementations are known to differ.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import platform

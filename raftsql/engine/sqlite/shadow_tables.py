@@ -8,8 +8,6 @@ The rule depends only on the schema, and not on the statements that led to it. I
 every order of CREATE, ALTER and DROP, and also restored files. `schema_rules.py` enforces it.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Final
 
@@ -71,16 +69,12 @@ def created_layouts(table: str, module: str, sql: str) -> dict[str, Layout]:
     """
     with closing(apsw.Connection(":memory:")) as empty:
         empty.execute(sql)
-        # Geopoly accepts a PRIMARY KEY, and SQLite then tries to read an index that has no pages.
-        if empty.execute(f"PRAGMA index_list({quoted(table)})").fetchall():
-            raise apsw.SQLError("it cannot have a primary key; remove the constraint")
         if module in _OWN_COLUMNS:
+            # Geopoly accepts a PRIMARY KEY, and SQLite then tries to read an index without pages.
+            if empty.execute(f"PRAGMA index_list({quoted(table)})").fetchall():
+                raise apsw.SQLError("it cannot have a primary key; remove the constraint")
             columns = empty.execute(f"PRAGMA table_xinfo({quoted(table)})").fetchall()
             if len(columns) != _OWN_COLUMNS[module] + len(module_arguments(tokenize(sql))):
                 raise apsw.SQLError("each argument must declare one column; remove the others")
         rows = empty.execute(_TABLES_SQL).fetchall()
-        empty.execute(f"DROP TABLE {quoted(table)}")
-        # A rename would leave such a table behind too, and adopt any table with the new name.
-        for name, _ in empty.execute(_TABLES_SQL):
-            raise apsw.SQLError(f"with these options, SQLite doesn't rename or drop {name}")
     return {fold_name(str(name)): layout_of(str(created)) for name, created in rows}

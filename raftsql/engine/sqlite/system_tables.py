@@ -6,8 +6,6 @@ the case of the type, but tools that list tables with `WHERE type = 'table'` ski
 Creating the tables and setting their type briefly requires a writable schema.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Final

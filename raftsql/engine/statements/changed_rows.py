@@ -20,8 +20,6 @@ The digest doesn't cover everything, and `raftsql verify` compares the rest:
 * The rows of a DELETE without WHERE are only counted. The hook would make SQLite visit every row.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from zlib import crc32
 

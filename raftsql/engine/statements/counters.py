@@ -5,8 +5,6 @@ therefore sends its counters with each write. The engine loads the counters befo
 returns the new values in the result. The counters are logged with each request that may read them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

@@ -12,8 +12,6 @@ For ORDER BY rank, FTS5 runs an internal query that passes the hidden column to 
 A search can name any SQL function as its rank function, so that plan is rejected too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

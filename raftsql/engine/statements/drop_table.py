@@ -7,8 +7,6 @@ foreign keys are on by default. A DROP TABLE that would cascade is therefore rej
 client has explicitly turned foreign keys on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final

@@ -4,8 +4,6 @@ Writes from several clients share one SQLite transaction, so deferred foreign ke
 each write instead of at COMMIT. `drop_table.py` explains the rules for DROP TABLE.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 

@@ -1,10 +1,8 @@
 """Decodes the headers and requests of commands. An unknown version or kind stops the node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Raw
@@ -29,8 +27,6 @@ LARGE_BODY_BYTES: Final = 8 << 20
 PAUSE_SECONDS: Final = 0.1
 """The time for which the writer thread pauses after decoding a body larger than
 `LARGE_BODY_BYTES`."""
-
-T = TypeVar("T")
 
 
 class Header(msgspec.Struct):
@@ -71,7 +67,7 @@ def _unknown(detail: str) -> StateMachineStopped:
     )
 
 
-def decode_large(decode: Callable[[bytes | Raw], T], body: bytes | Raw) -> T:
+def decode_large[T](decode: Callable[[bytes | Raw], T], body: bytes | Raw) -> T:
     """Decode a request that may be large.
 
     Decoding a large value holds the GIL for a long time, and so does binding the value afterward.

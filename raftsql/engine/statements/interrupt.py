@@ -6,8 +6,6 @@ not be deterministic, because an interrupted write is rolled back and its statem
 log. Statements from the log run without limits, and are stopped only when the node shuts down.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

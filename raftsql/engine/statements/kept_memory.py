@@ -12,8 +12,6 @@ The total includes the process's other connections, which are small. Queries tha
 run in other processes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

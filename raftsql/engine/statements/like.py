@@ -14,8 +14,6 @@ If the schema has LIKE in an index or a generated column, case-sensitive stateme
 plain SQLite, such statements would corrupt the index, or fail when the schema is loaded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

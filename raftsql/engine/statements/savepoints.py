@@ -8,8 +8,6 @@ of the command releases all of the client's savepoints, whatever their names and
 A trial on top of other commands opens the outer savepoint at its start, and rolls back to it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftsql.engine.sqlite.authorizer import OUTER_SAVEPOINT

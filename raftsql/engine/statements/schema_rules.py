@@ -1,7 +1,5 @@
 """The rules that a whole schema must satisfy, after a client's statement and in a restored file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 

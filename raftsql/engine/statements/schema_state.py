@@ -11,8 +11,6 @@ An error in a flush or a reload must not first occur after a write is logged, be
 every node. The leader therefore performs both before it accepts a write (`prepare_commit`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from operator import gt

@@ -5,8 +5,6 @@ SQLite doesn't store subtypes, but it computes a new index entry from the values
 stored. The entry then doesn't match its row, and SQLite later reports the index as corrupt.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import apsw

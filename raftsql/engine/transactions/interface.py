@@ -1,7 +1,5 @@
 """The interface that ordinary and concurrent transactions share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 

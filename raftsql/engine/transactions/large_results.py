@@ -6,8 +6,6 @@ therefore runs to its end at once, and its pages go to a `Spool`. The client get
 were when the query ran, whatever happens to the transaction afterward.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path

@@ -16,8 +16,6 @@ A replay doesn't use `Compiler` or fill its cache. A client's statement is there
 if a replay has already prepared the same SQL.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -12,8 +12,6 @@ must fail even if the other row has been deleted again, so such an INSERT marks 
 reservations as *contested*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast

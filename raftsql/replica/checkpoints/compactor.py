@@ -15,8 +15,6 @@ apply fail with SQLITE_BUSY. A passive checkpoint never finishes while writes co
 `restart_wal` copies the few remaining pages between two transactions.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -5,8 +5,6 @@ the log up to that entry can then be discarded. A tail of recent entries is kept
 followers don't need a snapshot. See docs/decisions/0003-database-as-snapshot.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

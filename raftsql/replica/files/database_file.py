@@ -18,8 +18,6 @@ checksums.
 event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

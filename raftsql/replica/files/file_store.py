@@ -6,8 +6,6 @@ suffix `.part`, and is renamed once it is complete, verified and durable. When t
 the file is moved into place as the database, without another copy.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Measures how much the node itself demands of its disk, apart from the journal's saves."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftsql.raft.fitness import OwnWork

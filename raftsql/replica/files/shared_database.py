@@ -4,8 +4,6 @@ Members of `--local-reads-group` can open files in the data directory by name, b
 They can read only the database, its WAL files and the status file, and can't write to any file.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

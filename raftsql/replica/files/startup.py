@@ -7,8 +7,6 @@ including votes or acknowledged entries, so the node must not start. The journal
 so a database without a journal is also an error.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import time

@@ -1,7 +1,5 @@
 """`Database.log`: read access to the Raft log, and control over its compaction."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import NamedTuple
 

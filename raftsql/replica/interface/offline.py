@@ -1,7 +1,5 @@
 """The data directory of a stopped node, as `raftsql recover` needs it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

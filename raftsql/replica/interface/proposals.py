@@ -1,7 +1,5 @@
 """Commands and reads that the node issues itself, as coroutines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """`Database.state`: the replicated facts that a node keeps in memory."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from raftsql.raft import membership

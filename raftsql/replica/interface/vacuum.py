@@ -1,7 +1,5 @@
 """`Database.vacuums`: makes the calls and the pauses that a `VacuumRound` asks for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

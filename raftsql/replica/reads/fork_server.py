@@ -11,8 +11,6 @@ are stuck in SQLite. The fork server in `multiprocessing` is unsuitable, because
 children running and imports the parent's main module.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

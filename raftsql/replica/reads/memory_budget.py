@@ -11,12 +11,10 @@ SQLite sorts as much data in memory as its page cache may hold, and an open resu
 A query therefore gets a large cache only while there is room for such a sort.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from raftsql.engine.queries.read_worker import SMALL_CACHE_BYTES, large_cache_bytes
 
@@ -59,9 +57,6 @@ class WorkerUsage:
         self.cache_bytes += size_bytes
 
 
-U = TypeVar("U", bound=WorkerUsage)
-
-
 class MemoryBudget:
     """The decisions that follow from `max_read_memory_bytes`."""
 
@@ -77,7 +72,7 @@ class MemoryBudget:
         has_room = needed <= self.max_bytes // 2 and worker.memory_bytes < self.max_bytes // 16
         return self._large_cache_bytes if has_room else SMALL_CACHE_BYTES
 
-    def worker_to_kill(self, workers: Collection[U]) -> U | None:
+    def worker_to_kill[U: WorkerUsage](self, workers: Collection[U]) -> U | None:
         """If the open results don't fit, return the largest worker of the user who has the most."""
         if self._free_bytes(workers) >= 0:
             return None
@@ -87,7 +82,7 @@ class MemoryBudget:
             by_user[worker.user] += worker.memory_bytes
         return max(large, key=lambda each: (by_user[each.user], each.memory_bytes), default=None)
 
-    def caches_to_drop(self, workers: Collection[U]) -> list[U]:
+    def caches_to_drop[U: WorkerUsage](self, workers: Collection[U]) -> list[U]:
         """Return the workers whose caches don't fit."""
         room = min(self._free_bytes(workers), self.max_bytes // 2)
         dropped = []
@@ -104,5 +99,5 @@ class MemoryBudget:
         return self.max_bytes - processes - sum(worker.memory_bytes for worker in workers)
 
 
-def _large(workers: Iterable[U]) -> list[U]:
+def _large[U: WorkerUsage](workers: Iterable[U]) -> list[U]:
     return [worker for worker in workers if worker.is_large]

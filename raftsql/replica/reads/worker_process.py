@@ -1,7 +1,5 @@
 """The node's connection to one worker process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import cast

@@ -4,8 +4,6 @@ The node needs two things from those entries. It must learn whose data an operat
 keep. It also still authenticates clients, so it must follow the changes to the users.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

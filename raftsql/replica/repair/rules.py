@@ -22,11 +22,9 @@ is known to be wrong, so it fetches a snapshot from a healthy node.
 simulator in tests. See docs/decisions/0015-divergence.md.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -77,7 +75,7 @@ class Reopen(Struct, frozen=True):
     """Save the repair record, and reopen the database."""
 
 
-Action: TypeAlias = WaitAndRetry | FetchSnapshot | Reopen
+type Action = WaitAndRetry | FetchSnapshot | Reopen
 
 
 class Comparison(NamedTuple):

@@ -24,13 +24,11 @@ Every state except FINISHED can lead to ABORTED. In that state each request fail
 until the client rolls back.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from functools import partial
-from typing import TypeGuard, TypeVar
+from typing import TypeGuard
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -73,8 +71,6 @@ from raftsql.sql.cost import AnySlowPathReason, SlowPathReason
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from raftsql_common.request_options import DEFAULT_OPTIONS, Claim, StatementOptions
 from raftsql_common.stored_types import Done, ErrorCode, Failed, Settings, Statement
-
-T = TypeVar("T")
 
 MAX_INSPECTED_ENTRIES = 1_000
 """Maximum number of newer entries to inspect for writes to the tables that a transaction has read.
@@ -446,7 +442,7 @@ class ScheduledTransaction:
         requests."""
         return self._engine_transaction is not None and not self._engine_transaction.keeps_lock
 
-    def _run_inline(
+    def _run_inline[T](
         self,
         request: TransactionRequest | Write,
         job: Callable[[InlinePath], T],
@@ -471,7 +467,7 @@ class ScheduledTransaction:
         except Exception as error:  # The caller may be a client's stream.
             io.fail(error)
 
-    def _submit(
+    def _submit[T](
         self, state: TransactionState, job: Callable[[], T], done: Callable[[T], None]
     ) -> None:
         """Enter `state`, run a job in the writer thread, and pass its result to `done`."""

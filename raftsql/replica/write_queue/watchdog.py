@@ -12,8 +12,6 @@ All SQL that a client's request causes runs under a `StatementCheck`, including 
 raftsql's internal queries. Only the replay of a command has none, because it has finished before.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

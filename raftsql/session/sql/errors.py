@@ -3,8 +3,6 @@
 Every such error is an exception of the driver. Each API has a table with one row per category.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

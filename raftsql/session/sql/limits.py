@@ -4,8 +4,6 @@ The constants limit a single request. The user's `Quota` limits the number of re
 results, each of which holds a `MemoryCharge`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftsql.limits.quota import REQUEST_BYTES, Quota, QuotaExceeded

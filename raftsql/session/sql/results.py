@@ -4,12 +4,10 @@ Each API supplies a function that encodes a chunk of rows. Chunks are small, so 
 neither blocks the event loop nor has to fit in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from time import perf_counter
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from raftsql.limits.quota import Quota
 from raftsql.session.sql.errors import Category, SqlSessionError
@@ -19,8 +17,6 @@ from raftsql_driver import embedded
 from raftsql_driver.connection.aio import AsyncCursor
 from raftsql_driver.errors import Error
 from raftsql_driver.sql.statements import StatementTraits
-
-T = TypeVar("T")
 
 Rows = list[tuple[Any, ...]]
 
@@ -61,7 +57,7 @@ class RowStream:
         self._encoding_seconds = 0.0
         """The time that the previous chunk took to convert."""
 
-    async def fetch(self, convert: Callable[[Rows], T]) -> T | None:
+    async def fetch[T](self, convert: Callable[[Rows], T]) -> T | None:
         """Return the next chunk of rows as `convert` converts it, or None at the end.
 
         The rows of a chunk come from one page of the result, which limits their total size.

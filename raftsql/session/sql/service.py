@@ -1,7 +1,5 @@
 """`SqlSessions`, which opens the SQL sessions of one node."""
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Final
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ASYNC109 - the driver and the node enforce `timeout`, and report the outcome
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Self

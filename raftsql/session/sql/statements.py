@@ -4,11 +4,8 @@ Tokenizing SQL takes about a second per megabyte. `prepare` and `prepare_script`
 session, so that a `Parser` can run them in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from raftsql.limits.quota import Quota
 from raftsql.session.admission import LONG_BYTES
@@ -19,8 +16,6 @@ from raftsql_driver import embedded, errors
 from raftsql_driver.embedded import Prepared
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
 
-T = TypeVar("T")
-
 
 class Parser:
     """Runs work whose duration grows with the size of a client's request."""
@@ -30,7 +25,7 @@ class Parser:
         self._inline_size = 0
         """The total size of the work that has run inline since the last pause."""
 
-    async def run(self, size: int, work: Callable[[], T]) -> T:
+    async def run[T](self, size: int, work: Callable[[], T]) -> T:
         """Return `work()`, whose input has about `size` bytes.
 
         Large work runs in a thread. Small work runs inline, and periodically yields to the loop.
@@ -43,7 +38,7 @@ class Parser:
             await asyncio.sleep(0)
         return work()
 
-    async def in_thread(self, work: Callable[[], T]) -> T:
+    async def in_thread[T](self, work: Callable[[], T]) -> T:
         """Return `work()`, which is always slow."""
         return await self._quota.in_thread(work)
 

@@ -4,8 +4,6 @@ A client finds its session again with a random token. A token is valid only for 
 was issued to, such as a user or a console login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import deque

@@ -1,7 +1,5 @@
 """Commands for operators: status, members, leadership, compaction, verification, metrics."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final

@@ -5,19 +5,17 @@ decorator takes a usage line such as `.import FILE TABLE`. `.help` displays the 
 dispatcher checks the arguments against it, and completion uses its placeholders to suggest values.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftsql_common import platform
 from raftsql_shell.output import CommandError, did_you_mean
 from raftsql_shell.shell import Shell
 
-Handler: TypeAlias = "Callable[..., None]"
+type Handler = Callable[..., None]
 """The function that implements a command.
 
 The function receives the shell, followed by the arguments that the command's usage line lists.

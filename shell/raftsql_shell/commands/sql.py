@@ -1,11 +1,9 @@
 """Commands that inspect or repeat statements, and commands that describe the schema."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftsql_common.tokens import SEMICOLON, iter_tokens
 from raftsql_shell import config
@@ -16,8 +14,6 @@ from raftsql_shell.statements import literal, parse_value, terminated
 
 if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
-
-T = TypeVar("T")
 
 
 @command(".explain SQL", raw=True)
@@ -141,7 +137,7 @@ def parse_seconds(text: str) -> float:
     return seconds
 
 
-def repeat(
+def repeat[T](
     shell: Shell, interval_s: float, read: Callable[[], T], draw: Callable[[T], None]
 ) -> None:
     """Call `read` and pass its result to `draw` every `interval_s` seconds, until Ctrl-C.
@@ -221,7 +217,8 @@ def indexes(shell: Shell, table: str = "%") -> None:
             "(SELECT group_concat(coalesce(c.name, '<expression>'), ', ') "
             "FROM (SELECT name FROM pragma_index_info(i.name) ORDER BY seqno) AS c) "
             "FROM sqlite_schema AS t, pragma_index_list(t.name) AS i "
-            "WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND t.name LIKE ? "
+            "WHERE t.type = 'table' AND t.rootpage "
+            "AND t.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND t.name LIKE ? "
             "ORDER BY t.name, i.name",
             table,
         ),

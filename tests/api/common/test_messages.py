@@ -1,7 +1,5 @@
 """Streamed responses, throttling, and the conversion of exceptions to HTTP errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any
@@ -42,7 +40,7 @@ class Content:
         self.done_calls = 0
         self._endless = endless
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         self.started = True
         try:
             yield b"one"
@@ -100,7 +98,7 @@ async def test_until_event_stops_response(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_propagates_error_from_generator() -> None:
-    async def broken() -> AsyncGenerator[bytes, None]:
+    async def broken() -> AsyncGenerator[bytes]:
         yield b"one"
         raise RuntimeError("broken")
 

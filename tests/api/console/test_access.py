@@ -1,7 +1,5 @@
 """Authentication, authorization, CSRF protection and request limits on the console's routes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The console's admin actions, backups and archive history."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading
@@ -40,7 +38,7 @@ async def test_backup_downloads_database(tmp_path: Path) -> None:
 async def test_backup_download_keeps_login_alive() -> None:
     login: Any = SimpleNamespace(touched=0.0)
 
-    async def parts() -> AsyncGenerator[Any, None]:
+    async def parts() -> AsyncGenerator[Any]:
         yield SimpleNamespace(data=b"and the rest")
 
     file = admin._file(SimpleNamespace(data=b"the beginning "), parts(), login)

@@ -1,7 +1,5 @@
 """Validation, query plans, exports, routing and shutdown of the console."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """The console's API on a cluster of three real nodes, including failures and large results."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

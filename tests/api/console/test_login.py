@@ -1,7 +1,5 @@
 """Tests for the console's logins, and for logging in and out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

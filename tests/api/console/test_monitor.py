@@ -1,7 +1,5 @@
 """The monitor's cluster state, rates, alerts and timeline."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

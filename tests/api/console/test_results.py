@@ -1,7 +1,5 @@
 """Encoding of results as JSON for the browser and as export files."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import io

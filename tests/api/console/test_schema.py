@@ -1,7 +1,5 @@
 """The schema endpoint, table previews and live tables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

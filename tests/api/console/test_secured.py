@@ -1,7 +1,5 @@
 """The console on a cluster with TLS and users."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

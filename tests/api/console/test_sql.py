@@ -1,7 +1,5 @@
 """Running, canceling and validating SQL through the console, including transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The console over TLS, which uses the same certificates and rules as the client port."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import suppress

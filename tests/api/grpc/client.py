@@ -1,7 +1,5 @@
 """A grpcio client of the Database service that takes and returns Python values."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from typing import Any, NamedTuple

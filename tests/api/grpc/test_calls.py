@@ -1,7 +1,5 @@
 """Tests that the Database service limits and releases the resources of calls in flight."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

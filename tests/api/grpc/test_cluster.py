@@ -1,7 +1,5 @@
 """The Database service on three nodes: failover, unknown outcomes and consistency levels."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """When a gRPC connection leaves the budget for unauthenticated connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

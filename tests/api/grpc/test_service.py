@@ -1,7 +1,5 @@
 """The Database service on one node: values, batches, keys, errors, streaming and limits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tests of user management on a real single-node replica."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

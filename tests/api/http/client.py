@@ -1,7 +1,5 @@
 """A minimal HTTP client and Hrana request builders for the tests."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """SQL over HTTP during a leader failure in a three-node cluster."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading
@@ -84,7 +82,7 @@ def test_writes_apply_exactly_once_when_leader_is_killed(nodes: HttpNodes) -> No
         target = dying if number < 13 else first
         try:
             result = target.query(insert, number, idempotency_key=key)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             assert number >= 10
             result = first.query(insert, number, idempotency_key=key)
         assert second.query(insert, number, idempotency_key=key) == result

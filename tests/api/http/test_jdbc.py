@@ -1,7 +1,5 @@
 """DBeaver's libSQL JDBC driver, from Maven Central, against a node with TLS and users."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for sending several requests on one HTTP connection."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

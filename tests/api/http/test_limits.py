@@ -1,7 +1,5 @@
 """Authentication and resource limits of SQL over HTTP, including clients that stall or leave."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

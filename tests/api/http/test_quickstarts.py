@@ -1,7 +1,5 @@
 """Run the examples in docs/guides/http.md, for each language whose tools are available."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

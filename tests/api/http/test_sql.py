@@ -1,7 +1,5 @@
 """SQL over HTTP on one node: /query, the Hrana protocol, and invalid requests."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """GET /watch, which streams changes as server-sent events."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

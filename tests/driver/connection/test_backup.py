@@ -1,7 +1,5 @@
 """`Connection.backup()`, which copies the cluster's database into a local SQLite connection."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Registering Python functions, collations, hooks and extensions, as sqlite3 applications do."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

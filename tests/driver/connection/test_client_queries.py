@@ -1,7 +1,5 @@
 """Queries that need a Python function, an aggregate, a collation or the local time zone."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

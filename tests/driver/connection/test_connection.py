@@ -1,7 +1,5 @@
 """Blocking connections, tested against the fake cluster."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Asyncio connections, tested against the fake cluster. Mirrors test_connection.py."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

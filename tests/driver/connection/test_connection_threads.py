@@ -1,7 +1,5 @@
 """Blocking connections with threads, Ctrl-C and garbage collection."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

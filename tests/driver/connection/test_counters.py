@@ -1,7 +1,5 @@
 """Compares last_insert_rowid(), changes() and total_changes() with sqlite3, in reads and writes."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Iterator
@@ -68,7 +66,7 @@ def run_step(connection: Any, step: tuple[str, Any]) -> Any:
             return None
         cursor = connection.execute(argument)
         return cursor.fetchall() if cursor.description else None
-    except (sqlite3.IntegrityError, raftsql.IntegrityError):
+    except sqlite3.IntegrityError, raftsql.IntegrityError:
         return "constraint"
 
 

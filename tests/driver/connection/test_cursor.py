@@ -1,7 +1,5 @@
 """Cursor paging and buffering, tested with scripted responses."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The PEP 249 compliance suite, for blocking and asyncio connections, on fake and real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Ctrl-C stops the running statement on a real node and leaves the connection usable."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs the same statements with connection PRAGMAs on a cluster and on sqlite3."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from typing import Any
@@ -91,7 +89,7 @@ def outcome(connection: Any, sql: str) -> Any:
         return connection.execute(sql).fetchall()
     except sqlite3.IntegrityError:
         return "constraint violation"
-    except (sqlite3.OperationalError, sqlite3.NotSupportedError):
+    except sqlite3.OperationalError, sqlite3.NotSupportedError:
         return "rejected"
 
 

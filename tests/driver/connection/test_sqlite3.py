@@ -1,7 +1,5 @@
 """Compatibility with applications that use `import raftsql as sqlite3`."""
 
-from __future__ import annotations
-
 import array
 import datetime
 import sqlite3
@@ -33,7 +31,7 @@ def test_constants_match_sqlite3() -> None:
 
 def test_legacy_transaction_control_disables_autocommit(connection: Connection) -> None:
     connection.autocommit = True
-    connection.autocommit = raftsql.LEGACY_TRANSACTION_CONTROL  # Added to sqlite3 in Python 3.12.
+    connection.autocommit = raftsql.LEGACY_TRANSACTION_CONTROL
     assert not connection.autocommit
     assert connection.isolation_level == ""
 

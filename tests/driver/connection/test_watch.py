@@ -1,7 +1,5 @@
 """Watching tables on real nodes: each change is delivered once, through any node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """Dumps with virtual tables can be moved between sqlite3 and a cluster."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys
@@ -62,10 +60,7 @@ def cluster(nodes: Nodes) -> Iterator[raftsql.Connection]:
 
 def python_dump(connection: sqlite3.Connection) -> str:
     """Return the output of `iterdump()` for a database with virtual tables."""
-    dump = "\n".join(connection.iterdump())
-    if "writable_schema" not in dump:  # Not even sqlite3 can load what Python 3.11.2 writes.
-        pytest.skip("this Python's iterdump() does not support virtual tables")
-    return dump
+    return "\n".join(connection.iterdump())
 
 
 def backup_dump(path: Path) -> str:

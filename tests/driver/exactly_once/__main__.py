@@ -3,8 +3,6 @@
 Each round uses a new cluster and a new seed. The command exits with status 1 at the first anomaly.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -5,8 +5,6 @@ constraint, so a duplicate write is visible. A trigger maintains a counter for e
 counters show whether side effects are also applied exactly once.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from enum import Enum

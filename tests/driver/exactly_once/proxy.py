@@ -5,8 +5,6 @@ by a response, so the request has always reached the node. A faulty driver would
 write twice, or wrongly report that the write failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """Runs blocking and asyncio writers against three real nodes while injecting faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

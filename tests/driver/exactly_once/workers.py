@@ -1,7 +1,5 @@
 """Threads and tasks that write with single statements, batches, transactions and pipelines."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

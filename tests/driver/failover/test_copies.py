@@ -1,7 +1,5 @@
 """Copies of a process from one memory snapshot have the same PID, session and sequence numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Both drivers leave a node that responds, but is cut off from the other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import socket

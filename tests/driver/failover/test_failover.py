@@ -1,7 +1,5 @@
 """The driver's behavior when nodes fail, responses are lost or leadership changes."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

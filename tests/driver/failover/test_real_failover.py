@@ -1,7 +1,5 @@
 """What a failover of real nodes costs a transaction."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

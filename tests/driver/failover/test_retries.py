@@ -1,7 +1,5 @@
 """The retry rules: which requests the generators send, and how they handle each response."""
 
-from __future__ import annotations
-
 from secrets import randbits
 from typing import Any
 

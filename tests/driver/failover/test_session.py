@@ -1,7 +1,5 @@
 """Session sequence numbers, bookmarks and request routing."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """How the driver tells a suspended leader from a slow one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 Each request writes its token through one of several kinds of connection, and reads it back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing

@@ -3,8 +3,6 @@
 The workers also inherit an event loop, and a pool with an asyncio connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

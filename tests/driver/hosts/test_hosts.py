@@ -1,7 +1,5 @@
 """Runs `application` under real servers that fork, through a crash of the leader."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

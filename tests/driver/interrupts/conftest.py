@@ -1,7 +1,5 @@
 """A table for the tests of signals, cancellations and finalizers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.driver.fake import FakeServer

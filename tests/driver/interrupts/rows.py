@@ -1,7 +1,5 @@
 """Writes and inspects the rows of the table `t`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.driver.fake import FakeServer

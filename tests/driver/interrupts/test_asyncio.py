@@ -1,7 +1,5 @@
 """A cancellation or Ctrl-C arrives at each point of an asyncio connection's operations."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A finalizer never waits, whichever thread holds the driver's locks."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

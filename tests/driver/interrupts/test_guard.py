@@ -1,7 +1,5 @@
 """The exit guard aborts only its own block."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """A signal handler raises at each point of a blocking connection's operations."""
 
-from __future__ import annotations
-
 import _sqlite3
 import threading
 from collections import Counter

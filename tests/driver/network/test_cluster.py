@@ -1,7 +1,5 @@
 """Tests of how the connections of one event loop open, share and close streams."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

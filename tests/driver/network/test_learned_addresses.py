@@ -1,7 +1,5 @@
 """Another cluster takes an address that the driver has learned, while no connection is open."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Connecting to a new cluster at the address of an old one, which is common in test suites."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """How clients handle each response to the CONNECT request that selects a database."""
 
-from __future__ import annotations
-
 import asyncio
 import socketserver
 from collections.abc import Iterator

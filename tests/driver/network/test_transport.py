@@ -3,8 +3,6 @@
 The tests also cover cleanup after Ctrl-C, fork() and interpreter exit.
 """
 
-from __future__ import annotations
-
 import _thread
 import math
 import os

@@ -1,7 +1,5 @@
 """Asyncio streams: request batching, size limits and reporting of lost requests."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The blocking driver releases its sockets to the databases that it no longer uses."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

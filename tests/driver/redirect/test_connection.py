@@ -1,9 +1,6 @@
 """Tests that a redirected connection can take the place of a sqlite3 connection."""
 
-from __future__ import annotations
-
 import sqlite3
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -71,20 +68,6 @@ def test_uses_adapters_and_converters_of_sqlite3(
     values = [Fraction(1, 2), Fraction(1, 5), Fraction(0), Fraction(1, 3)]
     assert [a for (a,) in connection.execute("SELECT a FROM t")] == values
     assert connection.execute("SELECT '2/3' AS \"a [ratio]\"").fetchone() == (Fraction(2, 3),)
-
-
-# Python 3.13 deprecates these positional arguments, and Python 3.15 rejects them.
-@pytest.mark.filterwarnings("ignore:Passing more than 1 positional argument:DeprecationWarning")
-@pytest.mark.parametrize(
-    "connect",
-    ["sqlite3", "redirected"] if sys.version_info < (3, 15) else ["redirected"],
-    indirect=True,
-)
-def test_accepts_positional_arguments(connect: Connect) -> None:
-    connection = connect(5.0, 0, None, False, sqlite3.Connection, 10, False)
-    connection.execute("CREATE TABLE t(a)")
-    connection.execute("INSERT INTO t VALUES (?)", "x")
-    assert not connection.in_transaction
 
 
 def test_foreign_keys_are_off_until_enabled(connect: Connect) -> None:

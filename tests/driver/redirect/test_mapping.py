@@ -1,7 +1,6 @@
 """Tests for `redirect_sqlite3`. A redirect is permanent, so valid ones run in other processes."""
 
-from __future__ import annotations
-
+import ast
 import os
 import sqlite3
 import subprocess
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql_driver.redirect import hook
 from raftsql_driver.redirect.hook import MARKER_SUFFIX, is_placeholder
 from raftsql_driver.redirect.mapping import validate
 from tests.driver.fake import FakeServer
@@ -166,7 +166,7 @@ def test_warns_about_existing_database_without_showing_password(tmp_path: Path) 
     with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
         connection.execute("CREATE TABLE t(a)")
     errors = run_program(tmp_path, URL, "")
-    warning = errors.splitlines()[0]  # Python 3.13 then prints the program's source line.
+    warning = errors.splitlines()[0]  # Python then prints the program's source line.
     assert "raftsql restore" in warning
     assert "secret" not in warning
 
@@ -341,3 +341,18 @@ def test_placeholder_follows_creation_and_commits(server: FakeServer, tmp_path: 
         assert not touches(connection.commit)
     """
     run_program(tmp_path, server.url, code)
+
+
+@pytest.mark.parametrize("name", ["hook.py", "startup/sitecustomize.py"])
+def test_files_that_every_child_loads_have_syntax_of_old_python(name: str) -> None:
+    """After a syntax error, a child with an older Python would open the local file."""
+    ast.parse((Path(hook.__file__).parent / name).read_text(), feature_version=(3, 8))
+
+
+@pytest.mark.e2e
+def test_positional_options_are_rejected_as_in_sqlite3(tmp_path: Path) -> None:
+    code = """
+        for path in ("app.db", "other.db"):
+            assert fails(sqlite3.connect, path, 5, 0, None, expected=TypeError)
+    """
+    run_program(tmp_path, URL, code)

@@ -1,7 +1,5 @@
 """Conversion of Python values to SQLite values."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import enum

@@ -1,7 +1,5 @@
 """Client-side classification and splitting of SQL statements."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from sqlite3 import complete_statement
 from time import process_time

@@ -1,7 +1,5 @@
 """Tests for passing NumPy float32 arrays as vector parameters."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

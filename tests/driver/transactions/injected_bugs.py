@@ -1,7 +1,5 @@
 """Mistakes in replaying a transaction, which the tests must detect."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.replica.write_queue.scheduled_transaction import ScheduledTransaction

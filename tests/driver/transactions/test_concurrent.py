@@ -1,7 +1,5 @@
 """Concurrent transactions through the driver, on real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 

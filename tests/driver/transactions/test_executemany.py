@@ -1,7 +1,5 @@
 """`executemany()`, tested against the fake cluster."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from itertools import repeat

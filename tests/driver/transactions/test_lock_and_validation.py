@@ -1,7 +1,5 @@
 """Unusual beginnings of a transaction, after which it must still be isolated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -3,8 +3,6 @@
 Each case reads a counter, lets another connection try to add 10, and writes back the value plus 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext

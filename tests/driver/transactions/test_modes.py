@@ -1,7 +1,5 @@
 """Compares transaction boundaries with those of sqlite3, statement by statement."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Pipelines: batching of statements, and the guarantees when a statement fails."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """A COMMIT that is sent together with its statements, on real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 

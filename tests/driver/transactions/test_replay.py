@@ -1,7 +1,5 @@
 """Transactions that the driver replays after a leader change."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress

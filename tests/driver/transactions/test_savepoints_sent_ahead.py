@@ -1,7 +1,5 @@
 """The driver doesn't wait for a SAVEPOINT or RELEASE that can't fail by itself."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

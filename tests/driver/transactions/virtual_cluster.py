@@ -3,8 +3,6 @@
 Time passes only while the driver waits. A test can therefore lose the leader at an exact message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum

@@ -3,8 +3,6 @@
 Any subset of a directory's unsynced changes may survive. An unsynced file may be empty.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress

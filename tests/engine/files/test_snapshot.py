@@ -1,7 +1,5 @@
 """Copying the database file, detecting truncated files, and the `Disk` operations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import apsw

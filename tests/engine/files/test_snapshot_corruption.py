@@ -1,7 +1,5 @@
 """Tests for snapshots of a database with corrupted pages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import apsw

@@ -1,7 +1,5 @@
 """VACUUM shrinks the file, changes nothing that a write can observe, and may fail on any node."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

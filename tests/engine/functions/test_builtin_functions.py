@@ -1,7 +1,5 @@
 """SQLite's built-in functions return what they return in stock SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import chain, product

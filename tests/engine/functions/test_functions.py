@@ -1,7 +1,5 @@
 """The results and limits of the functions that raftsql adds to SQLite."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Tests for the REGEXP operator."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

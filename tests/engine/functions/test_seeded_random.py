@@ -1,7 +1,5 @@
 """The output of the seeded generator must never change, because old logs depend on it."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -2,8 +2,6 @@
 data.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import subprocess

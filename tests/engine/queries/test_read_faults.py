@@ -1,7 +1,5 @@
 """A failed disk read causes an error, and never a wrong result."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Queries, cursors and read views on read-only connections."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of a worker's caches of pages and statements."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

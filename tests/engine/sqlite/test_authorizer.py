@@ -1,7 +1,5 @@
 """The authorizer: what it allows, what it rejects, and what it observes about a statement."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import apsw

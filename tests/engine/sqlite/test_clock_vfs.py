@@ -1,7 +1,5 @@
 """The writer's VFS pins the clock, and keeps file operations out of Python."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Connection setup: the pinned clock and seed, limits, and the fingerprint."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

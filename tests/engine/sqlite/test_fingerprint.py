@@ -2,8 +2,6 @@
 result.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import platform

@@ -1,7 +1,5 @@
 """Tests for schema analysis and the limit on rowids."""
 
-from __future__ import annotations
-
 import apsw
 import pytest
 

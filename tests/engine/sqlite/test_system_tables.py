@@ -1,7 +1,5 @@
 """Tests for the system tables that raftsql stores in the database file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

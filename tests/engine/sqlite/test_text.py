@@ -1,7 +1,5 @@
 """Tests for TEXT values that are not valid UTF-8."""
 
-from __future__ import annotations
-
 import codecs
 
 import apsw

@@ -1,7 +1,5 @@
 """ALTER TABLE checks the existing rows against a new constraint with SQLite's own functions."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

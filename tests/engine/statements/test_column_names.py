@@ -1,7 +1,5 @@
 """The schema can't get the column names that SQLite chooses at random."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

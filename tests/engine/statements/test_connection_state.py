@@ -1,7 +1,5 @@
 """Work that only the leader does must not change what a later write does."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

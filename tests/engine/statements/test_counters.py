@@ -1,7 +1,5 @@
 """last_insert_rowid(), changes() and total_changes() on the shared writer connection."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.sql.commands import Counters

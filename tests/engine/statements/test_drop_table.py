@@ -1,7 +1,5 @@
 """DROP TABLE changes no rows in other tables unless the client turned foreign keys on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Edge cases that could stop a node, or make a result depend on what the node executed earlier."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

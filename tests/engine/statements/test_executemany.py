@@ -1,7 +1,5 @@
 """`executemany` in a transaction has the same effect as in plain SQLite."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """With `secure-delete`, FTS5 does nearly all the work of a DELETE when its rows are flushed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -5,8 +5,6 @@ schedule. Search results, ranks, last_insert_rowid() and the checksum must not d
 node ends its transactions.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 from itertools import product
@@ -236,7 +234,8 @@ def test_rejects_object_that_depends_on_shadow_table(harness: Any, sql: str) -> 
     harness.script("CREATE TABLE t(a)", VIRTUAL)
     result = harness.sql(sql)
     assert isinstance(result, Failed)
-    assert result.error_code is ErrorCode.NONDETERMINISTIC or "shadow tables" in result.message
+    is_rejected_by_sqlite = "shadow tables" in result.message or "not be indexed" in result.message
+    assert result.error_code is ErrorCode.NONDETERMINISTIC or is_rejected_by_sqlite
     assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
 
 
@@ -301,7 +300,7 @@ def test_reserved_names_follow_rename_and_drop(harness: Any, module: str) -> Non
     assert isinstance(harness.script(*freed), Done)
 
 
-def test_rejects_table_whose_shadow_table_would_not_follow_rename(harness: Any) -> None:
+def test_rejects_contentless_table_that_stores_values(harness: Any) -> None:
     module = "fts5(a, b UNINDEXED, content = '', contentless_unindexed = 1)"
     assert "f_content" in harness.sql(f"CREATE VIRTUAL TABLE f USING {module}").message
 

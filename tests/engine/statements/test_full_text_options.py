@@ -1,7 +1,5 @@
 """An FTS5 table must have the same options before and after a restart."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql_common.stored_types import ErrorCode, Failed, Settings

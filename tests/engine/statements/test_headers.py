@@ -1,7 +1,5 @@
 """Tests for decoding command headers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Definitions at the edge of SQLite's limits must not stop a node."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 from unittest.mock import patch

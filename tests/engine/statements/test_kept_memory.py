@@ -1,7 +1,5 @@
 """What SQLite caches for views, foreign keys and virtual tables must not add up on any node."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

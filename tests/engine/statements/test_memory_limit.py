@@ -1,7 +1,5 @@
 """A write that reaches the leader's memory limit fails, even where SQLite mishandles that."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tracemalloc

@@ -4,8 +4,6 @@ Readers cache columns and permissions, the writer connection caches compiled sta
 caches prepared statements. Each cache must notice when a table changes.
 """
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Connection PRAGMAs that affect results behave as in SQLite, and identically on all replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An index may not depend on the subtype of a value."""
 
-from __future__ import annotations
-
 import apsw
 import pytest
 

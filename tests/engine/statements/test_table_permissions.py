@@ -1,7 +1,5 @@
 """Permission checks for a user who has grants for only some tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """SQLite computes a view's columns at its first use. Nodes must agree, whenever that was."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from unittest.mock import patch
 
@@ -224,8 +222,8 @@ def test_writer_never_runs_pragma_that_replaces_like(harness: Harness) -> None:
 
 
 def test_nodes_agree_on_trigger_with_many_cursors(harness: Harness) -> None:
-    """Once a trigger has 1,000 cursors, SQLite can't compute the columns of this view."""
-    body = "SELECT 1 FROM t, t, t, t, t;" * 200 + "INSERT INTO v VALUES (1);"
+    """Once a trigger had 1,000 cursors, SQLite 3.54 couldn't compute the columns of this view."""
+    body = "SELECT 1 FROM t, t, t, t, t LIMIT 1;" * 200 + "INSERT INTO v VALUES (1);"
     harness.script(
         LOG,
         "CREATE TABLE t(a)",

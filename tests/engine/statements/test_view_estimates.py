@@ -1,7 +1,5 @@
 """SQLite keeps a view's estimated row count from its last use. Nodes must agree anyway."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql_common.stored_types import Done

@@ -1,7 +1,5 @@
 """Conflict detection: which concurrent writes change the results that a transaction has read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A failed CREATE INDEX rolls SQLite back, so the transaction's next request has to replay it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

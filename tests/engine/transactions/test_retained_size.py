@@ -1,7 +1,5 @@
 """A transaction that doesn't hold the write lock retains only a limited amount of data."""
 
-from __future__ import annotations
-
 import apsw
 import pytest
 

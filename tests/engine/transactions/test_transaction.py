@@ -1,7 +1,5 @@
 """The leader executes an interactive transaction. Followers replay it and compare their results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Commands have the same results whether they are applied in one batch or one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A follower replays what the leader executed, and stops if its own effect differs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import count

@@ -1,7 +1,5 @@
 """A replay has no timeout, so it must not do much more work than the leader did."""
 
-from __future__ import annotations
-
 import tracemalloc
 from pathlib import Path
 

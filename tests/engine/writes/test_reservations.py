@@ -1,7 +1,5 @@
 """The limits on the work and the memory for reserving rowids."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

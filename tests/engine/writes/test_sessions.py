@@ -1,7 +1,5 @@
 """Exactly-once writes: a retry gets the original result and is not applied again."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import pairwise
 from pathlib import Path

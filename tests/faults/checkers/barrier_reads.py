@@ -6,8 +6,6 @@ distinct values in the rows. The argument of a stale read is its `max_staleness`
 `barrier` has no result. Each client uses one connection.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise

@@ -10,8 +10,6 @@ Anomalies that are not cycles are checked separately: aborted reads, intermediat
 incompatible orders, duplicate values and lost appends.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

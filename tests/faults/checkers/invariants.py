@@ -1,7 +1,5 @@
 """Checkers for invariants that need no search: sets, bank, sessions and bounded staleness."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A node stops applying its log at such a violation, so the clients may see only a
 node is then repaired or restarted, they see nothing at all.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -9,8 +9,6 @@ Each key is checked separately, because linearizability is compositional. An ind
 (one with an unknown outcome) may take effect at any time after it starts, or never.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final

@@ -17,8 +17,6 @@ The latency checks need spare CPU time. The default rate can saturate two slow c
 cluster's median then varies twentyfold. Use a lower --rate on such a machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

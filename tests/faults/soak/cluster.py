@@ -1,7 +1,5 @@
 """The soaked cluster: three nodes with every feature that does periodic work."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ end of a run can't be compared with its start. Instead, the load alternates betw
 so that a driver that slows down with age affects only the soaked side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

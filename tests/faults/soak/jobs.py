@@ -3,8 +3,6 @@
 The jobs are those that the nodes' metrics list, so a new job is checked without being named here.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, NamedTuple
 

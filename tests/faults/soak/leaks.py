@@ -1,7 +1,5 @@
 """Leaks that are injected into nodes to verify that the soak test detects them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The entry point of a fork server whose read workers leak memory and file descriptors."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 from unittest.mock import patch

@@ -5,8 +5,6 @@ operation that it delays (no coordinated omission). The tables keep a constant s
 write either updates a row or replaces the oldest rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

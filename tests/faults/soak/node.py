@@ -4,8 +4,6 @@
 the process of its second database in the same way, with nothing after LEAK.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any, Final

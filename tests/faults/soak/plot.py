@@ -1,7 +1,5 @@
 """Plots a soak test as SVG, with one panel per measurement and one line per process."""
 
-from __future__ import annotations
-
 from html import escape
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Samples the nodes' processes, files and metrics for the soak test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -70,7 +68,7 @@ def _last_argument(pid: int) -> Path:
     """Return the end of a process's command line, or an empty path if the process has exited."""
     try:
         return Path(Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").rpartition("\0")[2])
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return Path()
 
 

@@ -1,7 +1,5 @@
 """Tests of the soak test's trend detection and reports."""
 
-from __future__ import annotations
-
 import json
 import pkgutil
 import random

@@ -6,8 +6,6 @@ pairs of blocks (the Theil-Sen estimator). A series is flat if the line rises by
 limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import combinations, pairwise

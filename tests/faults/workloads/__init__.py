@@ -1,7 +1,5 @@
 """All workloads, by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.faults.workloads.bank import Bank

@@ -1,7 +1,5 @@
 """The bank workload: interactive transactions that read two balances and transfer money."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 from typing import Any, Final

@@ -5,8 +5,6 @@ read is. The counter is stored in several pages, which exposes a read that mixes
 states or files.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Final
 

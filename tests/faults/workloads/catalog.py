@@ -5,8 +5,6 @@ the same name. A change with an unknown outcome may still take effect later, so 
 used for another database.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

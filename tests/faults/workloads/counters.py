@@ -4,8 +4,6 @@ The workload reuses the workers and the ledger in tests/driver/exactly_once. Tha
 faults into client connections instead of nodes and disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

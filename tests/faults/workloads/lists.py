@@ -3,8 +3,6 @@
 A transaction is either a single autocommit statement, or an interactive transaction in any mode.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import count
 from typing import Any, Final

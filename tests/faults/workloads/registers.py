@@ -9,8 +9,6 @@ leader that still serves reads under its lease. A client that also writes would 
 deposed leader, or move to the new leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from typing import Any, Final

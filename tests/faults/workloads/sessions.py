@@ -3,8 +3,6 @@
 Each client switches between nodes at random, and passes its bookmark to each new node.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tests.faults.checkers import invariants

@@ -1,7 +1,5 @@
 """The set workload, which checks that acknowledged inserts are neither lost nor duplicated."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The spread-reads workload, whose clients move among the nodes (`load_balance_hosts=random`)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

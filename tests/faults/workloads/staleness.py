@@ -1,7 +1,5 @@
 """The staleness workload, which checks that stale reads on every node respect `max_staleness`."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tests.faults.checkers import invariants

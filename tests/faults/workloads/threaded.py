@@ -1,7 +1,5 @@
 """Lets a workload use the blocking driver through the interface of the asyncio driver."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The watch workload, which checks that a watcher receives each change exactly once, in order."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The base class of workloads. All clients share one event loop and have their own connections."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

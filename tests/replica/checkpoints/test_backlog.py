@@ -1,7 +1,5 @@
 """Tests that a node replays a backlog of large writes on a disk without room for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

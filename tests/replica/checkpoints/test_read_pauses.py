@@ -1,7 +1,5 @@
 """Tests that overlapping read views can't grow the WAL without bound, on a real database file."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, nullcontext

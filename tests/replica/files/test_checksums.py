@@ -1,7 +1,5 @@
 """Tests of the checksum cache."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

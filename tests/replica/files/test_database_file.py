@@ -1,7 +1,5 @@
 """Tests that a commit waits if another program takes SQLite's write lock on the node's file."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

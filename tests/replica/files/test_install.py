@@ -1,7 +1,5 @@
 """Tests of VERIFY and RESTORE entries on one node, including crashes while replacing the file."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

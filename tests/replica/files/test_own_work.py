@@ -1,7 +1,5 @@
 """Which of a node's work explains slow saves."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

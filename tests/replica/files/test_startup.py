@@ -1,7 +1,5 @@
 """Tests of the startup check that the journal and the database are consistent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from shutil import copytree, rmtree
 

@@ -1,7 +1,5 @@
 """Quick reads run in the event loop, in small batches that let other work run in between."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

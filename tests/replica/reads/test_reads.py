@@ -1,7 +1,5 @@
 """Tests of consistency levels: each read waits only as long as its level requires."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.messages import Append, Heartbeat, Impairment, ReadIndexRequest, ReadIndexResponse

@@ -1,7 +1,5 @@
 """A quick read runs in a worker if it would wait for the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests that change feed clients can't monopolize the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of change feeds during transactions and leadership changes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

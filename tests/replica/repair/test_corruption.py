@@ -5,8 +5,6 @@ how to repair the node. Database pages and WAL frames are protected by SQLite's 
 in corrupted WAL frames are applied again from the log.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

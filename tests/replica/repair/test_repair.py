@@ -1,7 +1,5 @@
 """Tests of the decisions that `Repair` makes, without processes or files."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """How long a repair waits for the commit of a snapshot's last entry."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock, PropertyMock
 

@@ -1,7 +1,5 @@
 """Autocommit writes execute on the leader before they are proposed, one batch at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.membership import UpdateMember

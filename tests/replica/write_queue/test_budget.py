@@ -1,7 +1,5 @@
 """A statement that exceeds its budget runs again in the writer thread, with the same result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

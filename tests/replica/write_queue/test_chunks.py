@@ -1,7 +1,5 @@
 """Large writes are replicated in chunks. The tests use a tiny chunk size instead of large data."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A new leader's reservation of the write lock, and the order in which it honors claims."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

@@ -1,7 +1,5 @@
 """BEGIN CONCURRENT on one replica: conflicts, reserved rowids, fallbacks, limits and failures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

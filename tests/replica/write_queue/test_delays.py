@@ -1,7 +1,5 @@
 """Writers that flow control delays, whatever the followers report."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

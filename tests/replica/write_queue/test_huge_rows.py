@@ -1,7 +1,5 @@
 """Inline statements are slow if their rows are huge. They must not add up in the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A database that may not fit in memory doesn't write on the event loop."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What a transaction that holds the write lock for long does to sessions and to other writers."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.replica.requests import CommandReply, Write

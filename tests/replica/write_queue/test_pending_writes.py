@@ -1,7 +1,5 @@
 """Tests of `PendingWrites`: ordering, limits, and exactly one accurate response per write."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftsql.raft.messages import Entry, EntryKind

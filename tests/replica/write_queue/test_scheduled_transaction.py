@@ -1,7 +1,5 @@
 """Tests of one interactive transaction: isolation, conflicts, pipelined requests and errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

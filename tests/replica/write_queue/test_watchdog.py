@@ -2,8 +2,6 @@
 interrupt.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Runs the archive's simulator: `python -m tests.simulator.archive --seeds 100`."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -3,8 +3,6 @@
 A restart stands for an election, and a copy of the data directory for a node that lags.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Mistakes that the archive's simulator must find."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 from unittest.mock import patch

@@ -4,8 +4,6 @@ A restore must return exactly the ledger's rows, or say that the archive ends ea
 a reason that docs/operations/backup.md gives. The status must report a copy, and nothing else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

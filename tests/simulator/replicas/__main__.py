@@ -1,7 +1,5 @@
 """Run complete replicas, including SQLite, in a deterministic simulation."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys
@@ -10,13 +8,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from multiprocessing import get_context
-from typing import TypeVar
 
 from tests.simulator.replicas.injected_bugs import BUGS, DEFAULT_SEED, KNOWN_SEEDS, find_bug
 from tests.simulator.replicas.simulation import simulate
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 def main() -> int:
@@ -74,7 +68,7 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> Iterator[R]:
+def parallel_map[T, R](function: Callable[[T], R], items: Iterable[T], jobs: int) -> Iterator[R]:
     """Call a function for each item on `jobs` processes, and yield the results in order."""
     if jobs <= 1:
         yield from map(function, items)

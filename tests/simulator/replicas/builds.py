@@ -1,7 +1,5 @@
 """Simulated builds, for runs in which nodes restart with a different build."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, NamedTuple
 

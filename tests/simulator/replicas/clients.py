@@ -10,8 +10,6 @@ resumed with the response. Clients follow the same retry rules as the driver:
   definite result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -136,7 +134,7 @@ class Request:
         sim.timeline.after(delay, self.client.resume, response)
 
 
-Script = Generator[tuple[Process, Callable[[Request], None]] | int, Response, None]
+Script = Generator[tuple[Process, Callable[[Request], None]] | int, Response]
 
 
 @dataclass(eq=False)

@@ -1,7 +1,5 @@
 """Bugs that are injected into the replica to verify that the simulator detects them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -8,8 +8,6 @@ the coroutines around them, and checks that:
 - The write lock is closed only during a handover, and every handover ends.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Directed scenarios that interrupt a handover or a VACUUM at a chosen moment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING

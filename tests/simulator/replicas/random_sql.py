@@ -3,8 +3,6 @@
 The simulator doesn't predict the results, but checks that all nodes agree on them.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The verification and the operator, for runs with corruption or with different builds."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

@@ -9,8 +9,6 @@ faults have ended, writers offer several times what a slow node can apply:
 - After the leader crashes, writes continue within two seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 python -m tests.sqlalchemy.suite [--aio | --sqlite | --pysqlite] [PYTEST_ARGUMENTS]
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -4,8 +4,6 @@ raftsql supports SQLite's features, except those in `REJECTED`. Features that ar
 use SQLAlchemy's defaults.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect

@@ -9,8 +9,6 @@ The first two can be interrupted and repeated. They wait instead of stopping a h
 another is down.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -9,8 +9,6 @@ A rewrite must not change a query's rows. If it doesn't recognize an expression,
 SQL. Django finds the compilers in this module by their names.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models.fields.tuple_lookups import TupleIn

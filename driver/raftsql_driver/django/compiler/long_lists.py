@@ -5,8 +5,6 @@ prepared statement. The cursor does this instead of the `in` lookup, because Dja
 lookups for constraints and indexes, which can't contain a subquery.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Under the write lock, the nodes plan a statement without the values of its param
 `status = %s` would then miss the index on the waiting jobs, and read all finished ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary

@@ -13,8 +13,6 @@ The choice between a rebuild and ALTER TABLE never depends on the rows, so that 
 project has the same schema.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ The result may name too many tables, but never too few. For that reason `TableCh
 adds names, so it needn't know whether a statement has failed or was rolled back.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from itertools import groupby

@@ -4,8 +4,6 @@ To find collations, Django splits the definition at every `", "`, and raises Ind
 such as `1, 2, 3` in a check or a default. This backend introspects tables more often than Django's.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Tells the user of `migrate` when a migration is about to process every row of a large table."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections

@@ -3,8 +3,6 @@
 The statements may be invalid, in which case the results are meaningless, but nothing is raised.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_upper, word

@@ -3,12 +3,10 @@
 The helpers never sleep for a fixed time. Each helper waits for a condition, with a timeout.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
@@ -20,8 +18,6 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 
 from tests.support.waiting import wait_until
-
-T = TypeVar("T")
 
 UNKNOWN = "\N{EN DASH}"
 """The placeholder that the console shows for an unknown value."""
@@ -223,7 +219,7 @@ class Browser:
             seconds,
         )
 
-    def until(
+    def until[T](
         self, done: Callable[[], T | None], what: str, seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> T:
         """Wait until `done` returns true.

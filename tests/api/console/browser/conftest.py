@@ -3,8 +3,6 @@
 Tests share the browser and the cluster, because each takes seconds to start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster of real nodes that serve the console."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from urllib.request import urlopen

@@ -5,8 +5,6 @@ machines, so the tests don't compare pixels. The tests only check that each view
 content and has a screenshot.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Browser tests of the cluster view during node failures and admin actions."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

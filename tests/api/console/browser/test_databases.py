@@ -1,7 +1,5 @@
 """The console of a cluster that has several databases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Hostile input in the browser: injected markup, huge results, and large or binary values."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import pytest

@@ -1,7 +1,5 @@
 """Login and permissions in the browser, on a cluster with users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Static checks of the console's files: color contrast, markup injection and CSP compliance."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

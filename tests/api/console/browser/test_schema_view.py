@@ -1,7 +1,5 @@
 """Browser tests for live tables in the schema view."""
 
-from __future__ import annotations
-
 import pytest
 from selenium.webdriver.common.keys import Keys
 

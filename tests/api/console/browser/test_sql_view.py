@@ -1,7 +1,5 @@
 """The SQL view in a real browser, against three real nodes."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Statements view: ranking statements, and ending a transaction."""
 
-from __future__ import annotations
-
 import pytest
 
 import raftsql

@@ -3,8 +3,6 @@
 All tabs share the browser's limit of six connections per host.
 """
 
-from __future__ import annotations
-
 import pytest
 from selenium.webdriver.common.keys import Keys
 
