@@ -214,6 +214,14 @@ def test_redirected_connection_behaves_like_sqlite3(
     )
 
 
+def test_block_after_own_commit_begins_no_transaction(url: str, plain: Any) -> None:
+    insert = "INSERT INTO t(a) VALUES (?)"
+    calls = [Call("execute", "COMMIT"), Call("with", insert, (0,)), Call("execute", insert, (1,))]
+    calls += [Call("execute", "BEGIN"), Call("with", insert, (2,)), Call("execute", insert, (3,))]
+    connect = partial(redirected.connect, redirected.RedirectTarget(url), "app.db")
+    compare(connect, plain, {"autocommit": False}, calls)
+
+
 def test_write_to_dropped_table_begins_no_transaction(url: str, plain: Any) -> None:
     insert = "INSERT INTO extra VALUES (?)"
     calls = [Call("execute", "CREATE TABLE extra(a)"), Call("with", insert, (0,))]
