@@ -215,8 +215,15 @@ class Reference:
         finally:
             self.connection.exec_trace = None
             self.connection.set_progress_handler(None)
-        outcome.is_local = self._is_local
+        outcome.is_local = self._is_local or self._may_list_vocabulary_key(request)
         return outcome
+
+    def _may_list_vocabulary_key(self, request: Request) -> bool:
+        """SQLite lists the key of an fts5vocab table only if the connection has used the table."""
+        if not (isinstance(request, Execute) and "PRAGMA index_list" in request.sql):
+            return False
+        found = self.connection.execute("SELECT 1 FROM sqlite_schema WHERE sql LIKE '%fts5vocab%'")
+        return bool(found.fetchall())
 
     def run_and_undo(self, request: Request) -> Outcome:
         """Run a request in the open transaction, and discard its changes."""

@@ -261,6 +261,7 @@ _QUERIES: Final = {
         3* SELECT name, ncol FROM pragma_table_list WHERE schema = 'main' ORDER BY name
         SELECT name, type FROM pragma_table_xinfo('{name}')
         SELECT m.name, p.name FROM sqlite_schema AS m, pragma_index_list(m.name) AS p
+            WHERE m.sql NOT LIKE '%fts5vocab%'
         SELECT "table", parent FROM pragma_foreign_key_check
         SELECT rowid, name || seq FROM sqlite_sequence
         SELECT idx, stat FROM sqlite_stat1 ORDER BY 1, 2

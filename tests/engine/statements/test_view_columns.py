@@ -251,3 +251,14 @@ def test_only_writes_that_use_views_parse_the_schema(harness: Harness) -> None:
         for sql in ("INSERT INTO v VALUES (?)", "INSERT INTO v VALUES (?) RETURNING a"):
             assert isinstance(harness.many(sql, [[1]] * 10), Done)
         assert forget_views.call_count == 2
+
+
+@pytest.mark.parametrize("view", ["SELECT 1", "CREATE VIEW v AS SELECT 1"])
+def test_nodes_agree_on_key_of_vocabulary_table(harness: Harness, view: str) -> None:
+    """As with a view's columns, SQLite learns of this key only at the table's first use."""
+    harness.script(LOG, "CREATE VIRTUAL TABLE f USING fts5(a)")
+    harness.script("CREATE VIRTUAL TABLE terms USING fts5vocab(f, row)")
+    harness.sql(view)
+    write = "INSERT INTO log SELECT count(*) FROM pragma_index_list('terms')"
+    assert_nodes_agree(harness, "UPDATE log SET value = (SELECT 1 FROM terms) WHERE 0", write)
+    assert harness.sql("DELETE FROM log WHERE value = 1").changes == RUNS
