@@ -37,6 +37,7 @@ _SHADOW_SUFFIXES: Final = ("_content", "_docsize", "_rowid")
 """The suffixes of the shadow tables that have a row for each row of their virtual table."""
 _LOCAL_NAMES: Final = frozenset({"rootpage", "table_list", "pragma_table_list"})
 """The columns, PRAGMAs and tables that describe a connection or a file, and not the data."""
+_KEY_PRAGMAS: Final = ("index_list", "table_info", "table_xinfo")
 
 
 @dataclass
@@ -111,6 +112,8 @@ class Reference:
         connection.pragma("analysis_limit", PRAGMAS["analysis_limit"])
         environment.install(connection)
         self._is_local = self._writes_shadow_table = False
+        self._described: list[str] = []
+        """The tables whose keys the request has asked for."""
         self.has_undefined_counters = False
         """Whether the counter functions may legitimately differ from raftsql's. Full-text tables
         change them when they flush their buffers, which may be at any time."""
@@ -130,6 +133,8 @@ class Reference:
     def _authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
         if not _LOCAL_NAMES.isdisjoint((first, second)):
             self._is_local = True
+        if action == apsw.SQLITE_PRAGMA and first in _KEY_PRAGMAS and second:
+            self._described.append(second)
         if action == apsw.SQLITE_DROP_TABLE:  # SQLite counts the rows of its implicit DELETE.
             self.has_undefined_counters = True
         if second == "fts5_locale":  # Its result starts with random bytes.
@@ -192,7 +197,7 @@ class Reference:
         if self.connection.in_transaction:
             # After a failed ALTER TABLE, SQLite keeps the altered schema until it runs a query.
             self.connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0").fetchall()
-        outcome, self._is_local = Outcome(), False
+        outcome, self._is_local, self._described = Outcome(), False, []
         self.connection.set_progress_handler(_interrupt_after(10 * MAX_CHECKS), 1_000)
         try:
             match request:
@@ -215,15 +220,13 @@ class Reference:
         finally:
             self.connection.exec_trace = None
             self.connection.set_progress_handler(None)
-        outcome.is_local = self._is_local or self._may_list_vocabulary_key(request)
+        outcome.is_local = self._is_local or any(map(self._is_vocabulary, self._described))
         return outcome
 
-    def _may_list_vocabulary_key(self, request: Request) -> bool:
-        """SQLite lists the key of an fts5vocab table only if the connection has used the table."""
-        if not (isinstance(request, Execute) and "PRAGMA index_list" in request.sql):
-            return False
-        found = self.connection.execute("SELECT 1 FROM sqlite_schema WHERE sql LIKE '%fts5vocab%'")
-        return bool(found.fetchall())
+    def _is_vocabulary(self, name: str) -> bool:
+        """SQLite describes the key of an fts5vocab table correctly only after its first use."""
+        query = "SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE AND sql LIKE '%vocab%'"
+        return bool(self.connection.execute(query, (name,)).fetchall())
 
     def run_and_undo(self, request: Request) -> Outcome:
         """Run a request in the open transaction, and discard its changes."""
