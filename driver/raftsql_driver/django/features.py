@@ -56,6 +56,12 @@ if VERSION >= (6, 1):
         "backends.sqlite.tests.LastExecutedQueryTest"
         ".test_parameter_count_exceeds_variable_or_column_limit",
     }
+    _SKIPS["The test expects a rebuilt table, but the backend needs no rebuild for the change."] = {
+        "migrations.test_operations.OperationTests"
+        ".test_alter_field_reloads_state_on_transitive_attname_to_field_type_change",
+        "migrations.test_operations.OperationTests"
+        ".test_rename_model_with_self_referential_fk_collect_sql",
+    }
 
 
 class DatabaseFeatures(SQLiteFeatures):
