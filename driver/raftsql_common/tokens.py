@@ -57,7 +57,7 @@ class Token(NamedTuple):
 # the input. A match therefore never starts inside a comment. The alternatives are in SQLite's
 # order: for example, a word may begin with x, but x'00' is a blob. One match holds the GIL, so it
 # covers a limited number of comments. If more follow, the match has no token.
-_ONE_SPACE: Final = r"(?> [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?:.*?\*/|.*\Z) )"
+_ONE_SPACE: Final = r"(?: [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?:.*?\*/|.*\Z) )"
 
 _SPACE: Final = rf"{_ONE_SPACE}{{0,1000}}+"
 
@@ -70,15 +70,15 @@ _LETTER: Final = rf"[^.{_OTHERS}]"
 
 _LITERAL: Final = rf"""
     (?: [-+]?[0-9]++(?:\.[0-9]*+)?(?:[eE][+-]?[0-9]++)?(?![^{_OTHERS}])
-      | '[^']*+(?>''[^']*+)*+' | [xX]'(?>[0-9a-fA-F][0-9a-fA-F])*+' | (?i:null)(?!{_LETTER})
+      | '[^']*+(?:''[^']*+)*+' | [xX]'(?:[0-9a-fA-F][0-9a-fA-F])*+' | (?i:null)(?!{_LETTER})
       | \?(?![0-9])
     )"""
 
 # One match holds the GIL, so it covers a limited number of rows. SQLite allows 2,000 columns.
-_ROW: Final = rf"\( {_SPACE} {_LITERAL} {_SPACE} (?> , {_SPACE} {_LITERAL} {_SPACE} ){{0,2000}}+ \)"
+_ROW: Final = rf"\( {_SPACE} {_LITERAL} {_SPACE} (?: , {_SPACE} {_LITERAL} {_SPACE} ){{0,2000}}+ \)"
 
 _MORE_ROWS: Final = re.compile(
-    rf"(?> {_SPACE} , {_SPACE} {_ROW} ){{1,100}}+", re.VERBOSE | re.DOTALL
+    rf"(?: {_SPACE} , {_SPACE} {_ROW} ){{1,100}}+", re.VERBOSE | re.DOTALL
 )
 
 _PATTERN: Final = re.compile(
@@ -90,15 +90,15 @@ _PATTERN: Final = re.compile(
     | ( (?i:values)(?!{_LETTER}) ) (?: {_SPACE} {_ROW} )?
     | ( [^.$0-9{_OTHERS}]{_LETTER}* )
     | ( ->>? | \|\| | << | >> | <> | <= | >= | == | != | [-+*/%&|~<>=,()] | \.(?![0-9]) )
-    | ( '[^']*+(?>''[^']*+)*+' )
-    | ( "[^"]*+(?>""[^"]*+)*+" | `[^`]*+(?>``[^`]*+)*+` | \[[^\]]*+\] )
+    | ( '[^']*+(?:''[^']*+)*+' )
+    | ( "[^"]*+(?:""[^"]*+)*+" | `[^`]*+(?:``[^`]*+)*+` | \[[^\]]*+\] )
     | ( (?: 0[xX][0-9a-fA-F][0-9a-fA-F_]*
           | (?: [0-9][0-9_]*(?:\.[0-9_]*)? | \.[0-9][0-9_]* ) (?: [eE][+-]?[0-9][0-9_]* )?
         )
         {_LETTER}* )
     | ( \?[0-9]*
-      | [$@:\#](?>::)*+{_LETTER} (?> {_LETTER}++ | :: )*+ (?: \([^)\t-\r\ ]*\)? )?
-      | [$@:\#](?>::)*+ )
+      | [$@:\#](?:::)*+{_LETTER} (?: {_LETTER}++ | :: )*+ (?: \([^)\t-\r\ ]*\)? )?
+      | [$@:\#](?:::)*+ )
     | ( ; )
     | ( ['"`\[].*\Z | . )
     | \Z
@@ -129,7 +129,7 @@ _VALID_FORMS: Final = {
         r"0[xX][0-9a-fA-F][0-9a-fA-F_]*+|"
         r"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-]?[0-9][0-9_]*+)?"
     ),
-    TokenKind.BLOB: re.compile(r"[xX]'(?>[0-9a-fA-F][0-9a-fA-F])*+'"),
+    TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F][0-9a-fA-F])*+'"),
 }
 """Patterns for valid number and blob literals. `_PATTERN` deliberately matches malformed literals
 too, so that a malformed literal becomes a single illegal token."""

@@ -17,16 +17,16 @@ from typing import Final
 
 from raftsql_common.tokens import MAX_TOKENS
 
-_TERM: Final = r"""(?> [\w?,.=\ ]++ | "\w++" | '\w*+' )"""
+_TERM: Final = r"""(?: [\w?,.=\ ]++ | "\w++" | '\w*+' )"""
 
-_GROUP: Final = rf"\( (?> {_TERM} | \( {_TERM}*+ \) )++ \)"
+_GROUP: Final = rf"\( (?: {_TERM} | \( {_TERM}*+ \) )++ \)"
 
 _LIST: Final = re.compile(
     rf"""
     [\ (] (?:
-        IN \ ? \( \? ( (?> , \ ? \? (?= [,)] ) )++ )
-      | VALUES \ ? (?P<row> {_GROUP} ) ( (?> , \ ? (?P=row) )++ )
-      | (?P<when> WHEN \  (?: \? | {_GROUP} ) \ THEN \  ) ( (?> (?: \? | NULL ) \  (?P=when) )++ )
+        IN \ ? \( \? ( (?: , \ ? \? (?= [,)] ) )++ )
+      | VALUES \ ? (?P<row> {_GROUP} ) ( (?: , \ ? (?P=row) )++ )
+      | (?P<when> WHEN \  (?: \? | {_GROUP} ) \ THEN \  ) ( (?: (?: \? | NULL ) \  (?P=when) )++ )
     )
     """,
     re.VERBOSE | re.IGNORECASE | re.ASCII,

@@ -47,7 +47,7 @@ Unicode tables define the categories, so the result doesn't depend on the versio
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
 
 _QUOTE_ESCAPE_OR_BRACKETS: Final = re.compile(
-    r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?>\[:\^?[a-z]+:\]|\\.|[^\]])*+", re.DOTALL
+    r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]])*+", re.DOTALL
 )
 
 _TOKEN: Final = re.compile(
