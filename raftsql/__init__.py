@@ -9,13 +9,14 @@ The driver is imported on first use, so importing a server module doesn't load i
 package never loads the server or its dependencies.
 """
 
-from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+lazy import raftsql_driver
+lazy from raftsql import errors as errors
+lazy from raftsql import rows as rows
+
 if TYPE_CHECKING:
-    from raftsql import errors as errors
-    from raftsql import rows as rows
     from raftsql_driver import *  # noqa: F403
     from raftsql_driver.constants import *  # noqa: F403
 
@@ -27,10 +28,6 @@ if not TYPE_CHECKING:  # A type checker would accept every misspelled name as An
     def __getattr__(name: str) -> Any:
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        if name in ("errors", "rows"):
-            return import_module(f"{__name__}.{name}")
-        import raftsql_driver
-
         # Check the name first, so that an AttributeError raised by an import is not masked.
         is_submodule = isinstance(vars(raftsql_driver).get(name), ModuleType)
         if is_submodule or name not in dir(raftsql_driver):
@@ -41,6 +38,4 @@ if not TYPE_CHECKING:  # A type checker would accept every misspelled name as An
         return value
 
     def __dir__() -> list[str]:
-        import raftsql_driver
-
         return sorted({*globals(), *raftsql_driver.__all__})

@@ -14,8 +14,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
+lazy import difflib
+lazy import socket
 
+import raftsql
 from raftsql_common import platform
+lazy from raftsql.cli import backup, cert, cluster, database, recover, repair, run, up
+lazy from raftsql.databases.host import HostServer
+lazy from raftsql.engine.sqlite.fingerprint import fingerprint
+lazy from raftsql.server import memory_limit, serve, settings
+lazy from raftsql.sql import tree
+lazy from raftsql_shell import program
 
 INTERRUPTED: Final = 130
 """The conventional exit code of a process that was interrupted by Ctrl-C."""
@@ -188,18 +197,13 @@ def _main(arguments: list[str]) -> int:
     if arguments and (problem := _unknown_command(arguments[0])):
         print(f"raftsql: {problem}", file=sys.stderr)
         return 2
-    from raftsql_shell.program import main as shell
-
-    return shell(arguments, _GROUPS)
+    return program.main(arguments, _GROUPS)
 
 
 def _unknown_command(word: str) -> str:
     """Return an error message if `word` is a mistaken command rather than a host or an option."""
     if word.startswith("-") or not word.replace("-", "_").isidentifier():
         return ""
-    import difflib  # Imported here because most command lines have a URL or no argument.
-    import socket
-
     for suggestion in difflib.get_close_matches(word, COMMANDS, n=1, cutoff=0.7):
         return (
             f"unknown command {word!r}; did you mean {suggestion}? "
@@ -214,8 +218,6 @@ def _unknown_command(word: str) -> str:
 
 
 def _print_version() -> None:
-    import raftsql
-
     print(f"raftsql {raftsql.__version__}")
 
 
@@ -239,34 +241,29 @@ def _command(arguments: list[str]) -> int:
         case "serve":
             return _serve(parser, rest)
         case "version":
-            from raftsql.engine.sqlite.fingerprint import fingerprint
-
             parser.parse_args(rest)
             _print_version()
             print(f"fingerprint: {fingerprint()}")
             return 0
         case "up":
-            from raftsql.cli.up import run
+            return up.run(name, parser, rest)
         case "run":
-            from raftsql.cli.run import run
+            return run.run(name, parser, rest)
         case "cert":
-            from raftsql.cli.cert import run
+            return cert.run(name, parser, rest)
         case "database":
-            from raftsql.cli.database import run
+            return database.run(name, parser, rest)
         case "repair":
-            from raftsql.cli.repair import run
+            return repair.run(name, parser, rest)
         case "recover":
-            from raftsql.cli.recover import run
+            return recover.run(name, parser, rest)
         case "backup" | "restore" | "history" | "branch" | "verify":
-            from raftsql.cli.backup import run
+            return backup.run(name, parser, rest)
         case _:
-            from raftsql.cli.cluster import run
-    return run(name, parser, rest)
+            return cluster.run(name, parser, rest)
 
 
 def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
-    from raftsql.server import memory_limit, settings
-
     settings.add_flags(parser)
     options = parser.parse_args(arguments)
     resolve = partial(settings.resolve, options, os.environ, memory_limit.read_limit())
@@ -279,10 +276,8 @@ def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
         print(settings.format_configuration(configuration))
         return 0
     gc.disable()  # Imports create no garbage. `serve.run` enables the collector again.
-    from raftsql.databases.host import HostServer
-    from raftsql.server import serve
-    from raftsql.sql import tree
-
+    reload = partial(resolve, configuration.settings)
+    run_node = partial(serve.run, configuration, reload, HostServer)  # This imports the server.
     try:
         tree.load()
     except Exception as error:  # An unsupported version can fail in any way.
@@ -292,7 +287,7 @@ def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
             file=sys.stderr,
         )
         return 1
-    outcome = serve.run(configuration, partial(resolve, configuration.settings), HostServer)
+    outcome = run_node()
     if isinstance(outcome, serve.Restart):
         serve.restart()
     return outcome

@@ -22,7 +22,10 @@ import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final, NamedTuple, SupportsIndex
+from typing import Final, NamedTuple, SupportsIndex
+
+lazy import sqlglot
+lazy from sqlglot import exp
 
 from raftsql.sql.allowlist import CLOCK_WORDS
 from raftsql_common.tokens import (
@@ -36,9 +39,6 @@ from raftsql_common.tokens import (
     matching_parentheses,
     word,
 )
-
-if TYPE_CHECKING:
-    from sqlglot import exp
 
 # sqlglot logs a warning for each statement that it cannot parse.
 logging.getLogger("sqlglot").setLevel(logging.ERROR)
@@ -221,9 +221,6 @@ class _Source(str):
 
 
 def _parse(shape: str) -> Outline | None:
-    import sqlglot  # Imported on first use: see `load`.
-    from sqlglot import exp
-
     if _INVALID_COMPOUND.search(shape):
         return None
     words = shape.split()
@@ -251,8 +248,6 @@ _parse_cached: Final = lru_cache(MAX_CACHED_SHAPES)(_parse)
 
 
 def _add(outline: Outline, node: exp.Expr) -> None:
-    from sqlglot import exp
-
     if isinstance(node, exp.Limit) and _is_unordered(node):
         leaves = (_index(leaf) for leaf in node.walk())
         start = min((index for index in leaves if index is not None), default=None)
@@ -282,14 +277,10 @@ def _index(node: exp.Expr | None) -> int | None:
 
 
 def _literal(node: exp.Expr | None) -> int | None:
-    from sqlglot import exp
-
     return _index(node) if isinstance(node, exp.Literal) else None
 
 
 def _call(node: exp.Anonymous, name: int) -> FunctionCall:
-    from sqlglot import exp
-
     is_ordered = any(isinstance(argument, exp.Order) for argument in node.expressions)
     window = None
     call = node.parent if isinstance(node.parent, exp.Filter) else node
@@ -301,8 +292,6 @@ def _call(node: exp.Anonymous, name: int) -> FunctionCall:
 
 def _is_unordered(limit: exp.Limit) -> bool:
     """Return whether the result of a LIMIT depends on the order in which SQLite visits rows."""
-    from sqlglot import exp
-
     query = limit.parent
     if query is None or query.args.get("order") or isinstance(query.parent, exp.Exists):
         return False

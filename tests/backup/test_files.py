@@ -171,11 +171,7 @@ CONTENT = bytes(range(251)) * 8_000
 @pytest.fixture
 def impatient(store: dict[str, bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     """Make obstore give up at once, as it otherwise does after three minutes."""
-    from obstore.store import from_url
-
-    monkeypatch.setattr(
-        "obstore.store.from_url", partial(from_url, retry_config={"max_retries": 0})
-    )
+    monkeypatch.setattr(files, "from_url", partial(files.from_url, retry_config={"max_retries": 0}))
     store["/bucket/b.db"] = CONTENT
 
 

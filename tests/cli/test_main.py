@@ -43,7 +43,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
 
     monkeypatch.setattr(AdminClient, "__init__", admin_client)
     monkeypatch.setattr("raftsql.connect", connect)
-    monkeypatch.setattr("raftsql_driver.connect", connect)
+    monkeypatch.setattr("raftsql_shell.shell.connect", connect)
     monkeypatch.setattr("signal.signal", lambda *_: None)  # Keep pytest's signal handlers.
     return attempts
 

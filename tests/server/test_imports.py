@@ -1,7 +1,7 @@
 """Checks which packages a node imports at startup.
 
-Every such package slows down startup. A package that is not listed here must be imported inside the
-function that uses it.
+Every such package slows down startup. A package that is not listed here must be imported with
+`lazy import`.
 """
 
 import subprocess
@@ -32,6 +32,11 @@ def loaded(modules: str) -> set[str]:
 def test_node_loads_only_required_packages() -> None:
     packages = loaded("raftsql.cli.main, raftsql.databases.host, raftsql.server.serve")
     assert packages - NEEDED == set()
+
+
+def test_http_server_loads_neither_the_archiver_nor_tracing() -> None:
+    """A class evaluates the annotations of its fields, which resolves lazy imports."""
+    assert not loaded("raftsql.server.web, raftsql.api.http.api") & {"opentelemetry", "pyrage"}
 
 
 def test_fork_server_loads_only_what_a_query_needs() -> None:

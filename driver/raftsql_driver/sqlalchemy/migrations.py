@@ -22,7 +22,7 @@ _RESTORE: Final = "raftsql_restore_timeouts"
 def extend_alembic(*_: Any) -> None:
     """Load `alembic_impl` if the program has imported Alembic, which is slow to import."""
     if "alembic.migration" in sys.modules:
-        from raftsql_driver.sqlalchemy import alembic_impl  # noqa: F401
+        from raftsql_driver.sqlalchemy import alembic_impl  # noqa: F401, PLC0415
 
 
 def raise_timeouts_for_alembic(statement: object, connection: Connection) -> None:

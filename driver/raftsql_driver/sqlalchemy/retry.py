@@ -118,7 +118,6 @@ async def run_async_transaction[T](
         sqlalchemy.exc.OperationalError: All attempts failed, or the outcome of the commit is
             unknown. Its `orig` attribute is the driver's exception.
     """
-    from sqlalchemy.ext.asyncio import AsyncEngine
 
     async def attempt(has_conflicted: bool) -> T:
         if isinstance(begin, AsyncEngine):

@@ -1,6 +1,7 @@
 """Queries that need a Python function, an aggregate, a collation or the local time zone."""
 
 import asyncio
+import importlib
 import math
 import re
 import sqlite3
@@ -18,6 +19,7 @@ import raftsql
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection
 from raftsql_driver.functions import copy
+from raftsql_driver.in_process import apsw_check
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
 from tests.support.nodes import Nodes
@@ -199,6 +201,7 @@ def test_query_needs_apsw_with_sqlite_of_nodes(
 ) -> None:
     if version is None:
         monkeypatch.setitem(sys.modules, "apsw", None)
+        importlib.reload(apsw_check)  # An earlier test may have resolved its lazy import.
     else:
         monkeypatch.setattr(apsw, "sqlite_lib_version", lambda: version)
     with pytest.raises(raftsql.InterfaceError, match=r"raftsql\[replica\]"):

@@ -63,7 +63,7 @@ def main(leak: str, *arguments: str) -> int:
             options["keep_seconds"] = ARCHIVE_RETENTION_SECONDS
             super().__init__(*positional, **options)
 
-    patch("raftsql.backup.archiver.Archiver", ForgetfulArchiver).start()
+    patch("raftsql.server.node.Archiver", ForgetfulArchiver).start()
     patch("raftsql.databases.supervisor.COMMAND", program(leak)).start()
     _prefer_oldest_worker()
     if leak:
