@@ -13,7 +13,7 @@ from benchmarks.workloads.cold import CachedRead, ColdRecords
 from benchmarks.workloads.orm import DJANGO_CLASSES, SQLALCHEMY_CLASSES, Page, StatementClass
 from benchmarks.workloads.records import BulkLoad, Insert, ReadUpdate, Ycsb
 from benchmarks.workloads.tpcc import TpcC
-from benchmarks.workloads.transactions import Order, SlowClient, TpcB
+from benchmarks.workloads.transactions import Billing, Order, SlowClient, TpcB
 
 REPLICATED = (RAFTSQL, RQLITE, ETCD, POSTGRESQL)
 TRANSACTIONAL = (RAFTSQL, CONCURRENT, POSTGRESQL)
@@ -90,6 +90,11 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         Scenario("slow-client", "Inserts beside a slow transaction, 4 processes", SlowClient(),
                  TRANSACTIONAL, processes=5),
     ]  # fmt: skip
+
+
+def triggers(shrink: int = 1) -> Scenario:
+    title = "A trigger and a cascading key, 16 processes"
+    return Scenario("triggers", title, Billing(10_000 // shrink), TRANSACTIONAL, 16)
 
 
 def orm_page(shrink: int = 1) -> Scenario:

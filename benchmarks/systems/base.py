@@ -213,6 +213,10 @@ class Client(ABC):
         fields = " TEXT, ".join(table.columns)
         self.execute(f"CREATE TABLE {table.name} (id {self.generated_key}, {fields} TEXT)")
 
+    def create_trigger(self, name: str, event: str, statement: str) -> None:
+        """Run a statement for each row of an event, such as `AFTER UPDATE ON t`."""
+        self.execute(f"CREATE TRIGGER {name} {event} BEGIN {statement}; END")
+
     def count(self, table: str) -> int:
         return self.execute(f"SELECT count(*) FROM {table}")[0][0]
 

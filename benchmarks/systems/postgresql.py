@@ -111,6 +111,11 @@ class Client(base.Client):
         with self._connection.transaction():  # The workloads lock rows in a fixed order.
             work()
 
+    def create_trigger(self, name: str, event: str, statement: str) -> None:
+        body = f"BEGIN {statement}; RETURN NULL; END"
+        self.execute(f"CREATE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS $${body}$$")
+        self.execute(f"CREATE TRIGGER {name} {event} FOR EACH ROW EXECUTE FUNCTION {name}()")
+
     def django_settings(self) -> dict[str, Any]:
         engine = "django.db.backends.postgresql"
         return {

@@ -1,4 +1,4 @@
-"""Short interactive transactions: TPC-B, an ORM's order, and inserts next to a slow client."""
+"""Short interactive transactions: TPC-B, an ORM's order, billing, and a slow client."""
 
 import time
 from dataclasses import dataclass
@@ -109,6 +109,56 @@ class Order(Workload):
                 sql = "INSERT INTO shop_item (order_id, price) VALUES (?, ?) RETURNING id"
                 execute_later(sql, order, price)
             execute_later("UPDATE shop_order SET total = ? WHERE id = ?", sum(prices), order)
+
+        return run
+
+
+@dataclass
+class Billing(Workload):
+    """Charge an account, and replace its invoice.
+
+    A trigger records the charge in an audit table, and a cascading key deletes the old invoice's
+    lines.
+    """
+
+    accounts: int
+
+    data_set, unit, growing_table = "billing", "tx/s", "bill_audit"
+    invariants = (
+        "(SELECT sum(amount) FROM bill_audit) = (SELECT sum(balance) FROM bill_account)",
+        "(SELECT count(*) FROM bill_line) = 2 * (SELECT count(*) FROM bill_account)",
+    )
+
+    def set_up(self, client: Client) -> None:
+        create(
+            client,
+            "CREATE TABLE bill_account (id INTEGER PRIMARY KEY, balance BIGINT)",
+            "CREATE TABLE bill_audit (account INT, amount INT)",
+            "CREATE TABLE bill_invoice (account INTEGER PRIMARY KEY REFERENCES bill_account)",
+            """CREATE TABLE bill_line (
+                invoice INT REFERENCES bill_invoice ON DELETE CASCADE, amount INT)""",
+            "CREATE INDEX bill_line_by_invoice ON bill_line (invoice)",
+        )
+        audit = "INSERT INTO bill_audit VALUES (NEW.id, NEW.balance - OLD.balance)"
+        client.create_trigger("bill_charged", "AFTER UPDATE ON bill_account", audit)
+        keys = range(self.accounts)
+        fill(client, "bill_account", ((key, 0) for key in keys))
+        fill(client, "bill_invoice", ((key,) for key in keys))
+        fill(client, "bill_line", ((key, 0) for key in keys for _ in range(2)))
+        create(client, "ANALYZE")
+
+    def operation(self, client: Client, rng: Random, number: int) -> Operation:
+        def run() -> None:
+            account = rng.randrange(self.accounts)
+            client.transaction(partial(bill, account, rng.randint(100, 9999), rng.randint(1, 99)))
+
+        def bill(account: int, price: int, fee: int) -> None:
+            execute = client.execute
+            sql = "UPDATE bill_account SET balance = balance + ? WHERE id = ?"
+            execute(sql, price + fee, account)
+            execute("DELETE FROM bill_invoice WHERE account = ?", account)
+            execute("INSERT INTO bill_invoice VALUES (?)", account)
+            execute("INSERT INTO bill_line VALUES (?, ?), (?, ?)", account, price, account, fee)
 
         return run
 

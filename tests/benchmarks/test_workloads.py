@@ -11,9 +11,10 @@ from benchmarks.systems import sqlite
 from benchmarks.systems.base import Endpoint
 from benchmarks.workloads.base import Inconsistent, Workload
 from benchmarks.workloads.tpcc import CONDITIONS, TpcC
-from benchmarks.workloads.transactions import Order, TpcB
+from benchmarks.workloads.transactions import Billing, Order, TpcB
 
 TPC_B, TPC_C, ORDER = TpcB(3, 10), TpcC(warehouses=2, customers=6, items=20), Order(10)
+BILLING = Billing(10)
 OPERATIONS = 46
 
 
@@ -28,6 +29,7 @@ class Client(sqlite.Client):
 def client(tmp_path: Path) -> Iterator[Client]:
     with closing(Client(Endpoint((), tmp_path))) as client:
         client.execute("PRAGMA synchronous = OFF")
+        client.execute("PRAGMA foreign_keys = ON")
         yield client
 
 
@@ -46,6 +48,8 @@ def run(workload: Workload, client: Client) -> None:
         (TPC_B, "UPDATE b_teller SET balance = balance + 1 WHERE id = 0"),
         (TPC_B, "INSERT INTO b_history (delta) VALUES (0)"),
         (ORDER, "DELETE FROM shop_item WHERE id = 1"),
+        (BILLING, "UPDATE bill_audit SET amount = 0 WHERE rowid = 1"),
+        (BILLING, "INSERT INTO bill_line VALUES (0, 0)"),
     ],
 )
 def test_check_detects_incorrect_data(client: Client, workload: Workload, corruption: str) -> None:
@@ -53,6 +57,12 @@ def test_check_detects_incorrect_data(client: Client, workload: Workload, corrup
     client.execute(corruption)
     with pytest.raises(Inconsistent):
         workload.check(client, 0, OPERATIONS)
+
+
+def test_billing_relies_on_the_cascading_key(client: Client) -> None:
+    client.execute("PRAGMA foreign_keys = OFF")
+    with pytest.raises(Inconsistent, match="bill_line"):
+        run(BILLING, client)
 
 
 def test_every_tpc_c_condition_detects_incorrect_data(client: Client) -> None:
