@@ -78,7 +78,7 @@ class Cell(msgspec.Struct, omit_defaults=True):
     baseline_seconds: float | None = None
     """The duration of the statement that an event is about, for comparison with its pauses."""
     figures: dict[str, float | None] = {}
-    """What a difficult client has cost the others. None is a wait that didn't end in time."""
+    """An event's further measurements, by name. None is a wait that didn't end in time."""
     error: str = ""
 
     @property

@@ -177,8 +177,8 @@ class Runner:
         for cell in cells:
             if cell.error:
                 outcome = f"FAILED: {cell.error}"
-            elif seen := cell.disruption or cell.figures:
-                outcome = f"{seen}, elections={cell.elections}"
+            elif seen := [str(each) for each in (cell.disruption, cell.figures) if each]:
+                outcome = f"{', '.join(seen)}, elections={cell.elections}"
             else:
                 outcome = f"{cell.median:10,.2f} {cell.unit}"
             print(

@@ -1,8 +1,8 @@
 """Measures how long faults and routine operations pause an application.
 
 `events` lists what happens to a cluster (a `site`), `operators` does it to each system, and
-`application` records what the clients see meanwhile. `hosts` gives each node one of the `disks`,
-and limits its `memory`.
+`application` records what the clients see meanwhile. Some events happen under a `full_load`.
+`hosts` gives each node one of the `disks`, and limits its `memory`.
 """
 
 import os

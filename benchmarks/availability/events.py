@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from benchmarks import plan
-from benchmarks.availability import disks
+from benchmarks.availability import disks, full_load
 from benchmarks.availability.application import CHANGE_ROWS, Application
 from benchmarks.availability.migrations import MIGRATIONS
 from benchmarks.availability.operators import LONG_SECONDS
@@ -191,6 +191,59 @@ def _rolling_restart(site: Site) -> None:
         site.restart(node)
 
 
+def _at_full_load(operation: Callable[[Site, list[int]], float]) -> Callable[[Site], None]:
+    """`operation` receives `Site.nodes`, and returns the longest time that one took to catch up."""
+
+    def run(site: Site) -> None:
+        nodes = site.nodes()
+        with (
+            site.counting_elections(),
+            site.watch(random_rows=False),
+            full_load.transactions(site.operator, site.records) as commits,
+        ):
+            site.wait(2)  # A burst can outrun the followers at first.
+            steady = time.monotonic()
+            site.wait(5)
+            start = time.monotonic()
+            catch_up = operation(site, nodes)
+            site.cell.figures = {
+                "catch_up": round(catch_up, 1),
+                "rate_before": full_load.rate(commits, steady, start),
+                "rate_during": full_load.rate(commits, start, time.monotonic()),
+            }
+        with site.preparing():
+            output_of(*raftsql.PROGRAM, "verify", "--url", raftsql.url_of(*site.cluster.ports))
+
+    return run
+
+
+def _time_catch_up(site: Site, node: int) -> float:
+    start = time.monotonic()
+    site.cluster.start_node(node)
+    site.cluster.wait_until_caught_up()
+    return time.monotonic() - start
+
+
+def _reboot_in_turn(site: Site, nodes: list[int]) -> float:
+    seconds = []
+    for node in reversed(nodes):
+        site.cluster.processes[node].terminate()
+        site.cluster.processes[node].wait(LONG_SECONDS)
+        site.wait(3)
+        seconds.append(_time_catch_up(site, node))
+    return max(seconds)
+
+
+def _replace_follower(site: Site, nodes: list[int]) -> float:
+    cluster = site.cluster
+    node = max(nodes[1:])  # Node 0 has no --join, so it would start another cluster.
+    node_id = str(cluster.status(cluster.ports[node])["node_id"])
+    cluster.crash(node)
+    output_of(*raftsql.PROGRAM, "remove", node_id, "--yes", "--url", raftsql.url_of(*cluster.ports))
+    cluster.erase(node)
+    return _time_catch_up(site, node)
+
+
 def _back_up(site: Site) -> None:
     path = site.cluster.directory / "backup.db"
     path.unlink(missing_ok=True)
@@ -225,6 +278,11 @@ _OwnDisksEvent = partial(Event, systems=())
 
 MIGRATION_EVENTS = [
     _OwnDisksEvent(f"django-{each.name}", each.title.capitalize(), each.run) for each in MIGRATIONS
+]
+
+FULL_LOAD_EVENTS = [
+    _OwnDisksEvent("full-restart", "A rolling restart", _at_full_load(_reboot_in_turn)),
+    _OwnDisksEvent("full-replace", "Replacing a follower", _at_full_load(_replace_follower)),
 ]
 
 EVENTS = [
@@ -274,6 +332,7 @@ EVENTS = [
                    partial(_signal_after_long_write, number=signal.SIGKILL),
                    exception="No node can serve until a follower has replayed the write."),
     Event("vacuum", "`VACUUM`", _routine(lambda site: site.operator.vacuum())),
+    *FULL_LOAD_EVENTS,
     *MIGRATION_EVENTS,
     # These events must be the last, because each leaves another node.
     Event("join", "Adding a node", _add_node),

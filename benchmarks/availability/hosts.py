@@ -6,6 +6,7 @@ needs root.
 
 import ctypes
 import os
+import shutil
 import signal
 from abc import abstractmethod
 from collections.abc import Iterator
@@ -25,6 +26,8 @@ MEMORY_BYTES = plan.COLD_MB * 10**6 // 4
 CONDITION = "Hosts"
 """The name under which a run's conditions contain the result of `describe`."""
 SETTLED_WAL_BYTES = 8 << 20
+CAUGHT_UP_SECONDS = 2.0
+"""The time by which a node that has caught up may be behind the leader."""
 FIRST_GROUP = 60_000
 _CLONE_NEWNS = 0x20000
 _CLONE_NEWNET = 0x40000000
@@ -85,6 +88,14 @@ class OwnHosts(base.Cluster):
         if self.has_memory_limits:
             self._memory[node] = MemoryLimit(MEMORY_BYTES)
 
+    def erase(self, node: int) -> None:
+        """Delete the data of a node that is not running."""
+        for path in self.data(node).iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
     def stop(self) -> None:
         with ExitStack() as stack:
             for memory in self._memory.values():
@@ -122,11 +133,20 @@ class Hosts(OwnHosts, raftsql.Cluster):
     def _of_all_nodes(self, field: str) -> list[int]:
         return [int(self.status(port)[field]) for port in self.ports]
 
-    def wait_for_replay(self) -> None:
+    def wait_for_replay(self, seconds: float = LONG_SECONDS) -> None:
         """Wait until each node has applied what the leader has. Followers begin later."""
         applied = partial(self._of_all_nodes, "applied_index")
         target = max(wait_for(applied, "the status of all nodes"))
-        wait_for(lambda: min(applied()) >= target, "the replay", LONG_SECONDS, interval=0.2)
+        wait_for(lambda: min(applied()) >= target, "the replay", seconds, interval=0.2)
+
+    def wait_until_caught_up(self) -> None:
+        """Wait until all nodes are ready voters, and close behind a leader that keeps writing."""
+
+        def have_caught_up() -> int | None:
+            self.wait_for_replay(CAUGHT_UP_SECONDS)
+            return self.find_leader()
+
+        wait_for(have_caught_up, "all nodes to catch up", LONG_SECONDS, interval=0.2)
 
     def settle(self) -> None:
         self.wait_for_replay()

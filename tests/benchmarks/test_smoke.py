@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks import plan, report
 from benchmarks.availability import hosts, memory
+from benchmarks.availability.events import FULL_LOAD_EVENTS
 from benchmarks.difficult.events import EVENTS
 from benchmarks.results import (
     CONCURRENT,
@@ -46,10 +47,11 @@ def run_smoke(directory: Path, *arguments: str) -> Results:
 
 @pytest.mark.timeout(600)
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
-    steps = "insert-tasks", "tpc-c", "django", "spread", "orm", "patroni"
+    steps = "insert-tasks", "tpc-c", "triggers", "django", "spread", "orm", "patroni"
     results = run_smoke(tmp_path, "--no-peers", "--no-delay", "--only", *steps)
     assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
+    assert results.median("triggers", LOOPBACK, RAFTSQL) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN_CONCURRENT) is not None
     assert results.median(plan.CRASH, LOOPBACK, RAFTSQL) is not None
@@ -89,3 +91,11 @@ def test_availability_is_measured_on_own_hosts(tmp_path: Path) -> None:
     results = run_smoke(tmp_path, "--only", "availability", "--events", "kill", "index", "join")
     assert len(results.cells) == 3
     assert hosts.describe() in report.availability(results)
+
+
+@needs_own_hosts
+@pytest.mark.timeout(600)
+def test_nodes_catch_up_at_full_load(tmp_path: Path) -> None:
+    results = run_smoke(tmp_path, "--only", "availability", "--events", "full")
+    assert all(event.title in report.full_load(results) for event in FULL_LOAD_EVENTS)
+    assert all(cell.figures["rate_during"] for cell in results.cells)
