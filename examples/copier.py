@@ -4,7 +4,7 @@
 
 The watch position is stored in the file, in the same transaction as the rows. After a crash, the
 copier resumes from that position, so no change is missed or applied twice. The table must have a
-primary key named `id`.
+primary key named `id`. The copy's statements are f-strings, because sqlite3 accepts no templates.
 """
 
 import sqlite3
@@ -16,12 +16,12 @@ import raftsql
 def copy_table(source: raftsql.Connection, copy: sqlite3.Connection, table: str) -> None:
     """Copy the whole table, and store the watch position of the snapshot that was copied."""
     with source.transaction(), copy:
-        query = "SELECT sql, raftsql_position() FROM sqlite_schema WHERE name = ?"
-        definition, position = source.execute(query, (table,)).fetchone()
+        query = t"SELECT sql, raftsql_position() FROM sqlite_schema WHERE name = {table}"
+        definition, position = source.execute(query).fetchone()
         copy.execute("BEGIN")
         copy.execute(f"DROP TABLE IF EXISTS {table}")
         copy.execute(definition)
-        rows = source.execute(f"SELECT * FROM {table}")
+        rows = source.execute(t"SELECT * FROM {table:i}")
         placeholders = ", ".join("?" * len(rows.description or ()))
         copy.executemany(f"INSERT INTO {table} VALUES ({placeholders})", rows)
         copy.execute("REPLACE INTO copied VALUES (1, ?)", (position,))

@@ -21,11 +21,11 @@ from examples.cluster import cluster
 
 DIMENSIONS = 384
 
-SCHEMA = f"""
+SCHEMA = t"""
 CREATE TABLE IF NOT EXISTS document(
     id INTEGER PRIMARY KEY,
     body TEXT NOT NULL UNIQUE,
-    embedding BLOB NOT NULL CHECK (vec_length(vec_f32(embedding)) = {DIMENSIONS})
+    embedding BLOB NOT NULL CHECK (vec_length(vec_f32(embedding)) = {DIMENSIONS:l})
 );
 CREATE VIRTUAL TABLE IF NOT EXISTS document_text USING fts5(
     body, content = document, content_rowid = id, tokenize = porter

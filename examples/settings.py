@@ -21,6 +21,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from multiprocessing.connection import Connection as Pipe
+from string.templatelib import Template
 from typing import Any, NamedTuple
 
 import raftsql
@@ -34,17 +35,7 @@ CREATE TABLE IF NOT EXISTS setting(
     version INTEGER NOT NULL UNIQUE
 )
 """
-NEXT_VERSION = "(SELECT coalesce(max(version), 0) + 1 FROM setting)"
-PUT = f"""
-INSERT INTO setting VALUES (:key, :value, {NEXT_VERSION})
-ON CONFLICT(key) DO UPDATE SET value = excluded.value, version = excluded.version
-RETURNING key, value, version
-"""
-SWAP = f"""
-UPDATE setting SET value = :value, version = {NEXT_VERSION}
-WHERE key = :key AND version = :version
-RETURNING key, value, version
-"""
+NEXT_VERSION = t"(SELECT coalesce(max(version), 0) + 1 FROM setting)"
 
 
 class Setting(NamedTuple):
@@ -79,21 +70,28 @@ class Settings:
 
     def put(self, key: str, value: str | None) -> Setting:
         """Set a value, or delete the setting if `value` is None."""
-        return Setting(*self._fetch_one(PUT, {"key": key, "value": value}))
+        row = self._fetch_one(t"""
+            INSERT INTO setting VALUES ({key}, {value}, {NEXT_VERSION:q})
+            ON CONFLICT(key) DO UPDATE SET value = excluded.value, version = excluded.version
+            RETURNING key, value, version
+        """)
+        return Setting(*row)
 
     def swap(self, setting: Setting, value: str) -> Setting | None:
         """Set a value if the stored version still equals `setting.version`.
 
         Return the updated setting, or None if the version has changed.
         """
-        row = self._fetch_one(
-            SWAP, {"key": setting.key, "value": value, "version": setting.version}
-        )
+        row = self._fetch_one(t"""
+            UPDATE setting SET value = {value}, version = {NEXT_VERSION:q}
+            WHERE key = {setting.key} AND version = {setting.version}
+            RETURNING key, value, version
+        """)
         return Setting(*row) if row else None
 
     def read(self, key: str) -> Setting | None:
         """Return a setting, or None if it was never set."""
-        row = self._fetch_one("SELECT key, value, version FROM setting WHERE key = ?", (key,))
+        row = self._fetch_one(t"SELECT key, value, version FROM setting WHERE key = {key}")
         return Setting(*row) if row else None
 
     def watch(self) -> Iterator[Setting]:
@@ -105,8 +103,8 @@ class Settings:
             if new and kind != "schema"
         )
 
-    def _fetch_one(self, sql: str, parameters: Any) -> Any:
-        return self.connection.execute(sql, parameters).fetchone()
+    def _fetch_one(self, sql: Template) -> Any:
+        return self.connection.execute(sql).fetchone()
 
 
 def prefer_node(url: str, number: int) -> str:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.markdown import blocks
+
 pytestmark = pytest.mark.e2e
 
 pytest.importorskip("mypy")
@@ -72,6 +74,14 @@ async def typed_async_rows() -> None:
         assert_type(await connection.execute_fetchall("SELECT 1"), list[raftsql.Row])
 
 
+async def templates(one: raftsql.Connection, other: raftsql.AsyncConnection, table: str) -> None:
+    sql = t"DELETE FROM {table:i}"
+    one.execute(sql).executemany(sql, [()]).executescript(sql).execute(sql)
+    one.executemany(sql, [()]), one.executescript(sql), one.validate(sql)
+    await other.execute(sql), await other.executemany(sql, [()]), await other.executescript(sql)
+    await other.execute_fetchall(sql), await other.validate(sql)
+
+
 def pooled() -> None:
     with raftsql.ConnectionPool(min_size=1) as pool, pool.connection() as connection:
         assert_type(connection, raftsql.Connection)
@@ -110,7 +120,9 @@ def run_mypy(directory: Path, program: str) -> str:
 
 @pytest.mark.timeout(600)  # Without a cache, mypy takes minutes on a busy machine.
 def test_mypy_accepts_valid_program_and_reports_each_invalid_line(tmp_path: Path) -> None:
-    output = run_mypy(tmp_path, VALID)
+    guide = [block.text for block in blocks(ROOT / "docs/guides/driver.md")]
+    (example,) = [text for text in guide if ' = t"' in text]
+    output = run_mypy(tmp_path, f"{VALID}connection = raftsql.connect()\n{example}\n")
     assert output.startswith("Success"), output
     output = run_mypy(tmp_path, INVALID)
     lines = {int(line) for line in re.findall(r"program\.py:(\d+): error", output)}

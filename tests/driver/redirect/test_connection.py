@@ -360,3 +360,15 @@ def test_schema_table_omits_system_tables(cluster: Cluster) -> None:
             theirs.executescript(script)
             for sql in SCHEMA_QUERIES:
                 assert ours.execute(sql).fetchall() == theirs.execute(sql).fetchall(), sql
+
+
+def test_rejects_template_strings_like_sqlite3(connect: Connect) -> None:
+    connection = connect()
+    connection.execute("CREATE TABLE t(a)")
+    sql = t"DELETE FROM t"
+    with pytest.raises(TypeError):
+        connection.execute(sql)
+    with pytest.raises(TypeError):
+        connection.executemany(sql, [()])
+    with pytest.raises(TypeError):
+        connection.executescript(sql)
