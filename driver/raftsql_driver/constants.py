@@ -221,8 +221,8 @@ BUILT_IN_FUNCTIONS: Final = words(
     rtreenode rtrim sha1 sha224 sha256 sha384 sha512 sign sin sinh snippet sqlite_compileoption_get
     sqlite_compileoption_used sqlite_source_id sqlite_version sqrt stddev_pop stddev_samp strftime
     string_agg substr substring subtype sum tan tanh time timediff total total_changes trim trunc
-    typeof unhex unicode unistr unistr_quote unixepoch unlikely upper uuidv4 var_pop var_samp
-    vec_add vec_bit vec_debug vec_distance_cosine vec_distance_hamming vec_distance_l1
+    typeof unhex unicode unistr unistr_quote unixepoch unlikely upper uuidv4 uuidv7 var_pop
+    var_samp vec_add vec_bit vec_debug vec_distance_cosine vec_distance_hamming vec_distance_l1
     vec_distance_l2 vec_f32 vec_int8 vec_length vec_normalize vec_quantize_binary vec_quantize_int8
     vec_slice vec_sub vec_to_json vec_type vec_version vector vector32 vector_distance_cos
     vector_distance_l2 vector_extract zeroblob

@@ -11,7 +11,7 @@ from raftsql_common.stored_types import PRAGMA_SETTINGS
 from raftsql_common.tokens import words
 
 ADDED_FUNCTIONS: Final = {
-    **dict.fromkeys(words("rand uuidv4"), 0),
+    **dict.fromkeys(words("rand uuidv4 uuidv7"), 0),
     **dict.fromkeys(words("cot md5 reverse sha1 sha224 sha256 sha384 sha512"), 1),
     **dict.fromkeys(words("bitxor django_date_extract django_time_diff django_time_extract"), 2),
     **dict.fromkeys(words("django_timestamp_diff regexp repeat"), 2),
@@ -37,13 +37,13 @@ PLAIN_AGGREGATES: Final = words("any_value bit_and bit_or bit_xor")
 UNSTABLE_FUNCTIONS: Final = words(
     """
     django_date_trunc django_datetime_cast_date django_datetime_cast_time django_datetime_extract
-    django_datetime_trunc django_time_trunc rand uuidv4
+    django_datetime_trunc django_time_trunc rand uuidv4 uuidv7
     """
 )
 """Added functions that are not allowed in indexes or generated columns. The results of these
 functions are random, or can change when a release updates the time zone data."""
 
-RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
+RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4", "UUIDV7"})
 
 INEXACT_FUNCTIONS: Final = words(
     """

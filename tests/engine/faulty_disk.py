@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 import apsw
 
-from raftsql.engine.sqlite.clock_vfs import UNIX_EPOCH_JULIAN_MS
+from raftsql.engine.functions.system_clock import UNIX_EPOCH_JULIAN_MS
 
 
 class PowerLost(apsw.IOError):

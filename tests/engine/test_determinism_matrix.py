@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.sqlite.clock_vfs import UNIX_EPOCH_JULIAN_MS
+from raftsql.engine.functions.system_clock import UNIX_EPOCH_JULIAN_MS
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry
 from raftsql.sql.classify import Deterministic, Pinned, Rejected

@@ -145,7 +145,8 @@ def _quorum_reads_use_lease() -> None:
 
 
 def _unreplicated_clock() -> None:
-    from raftsql.engine.sqlite.clock_vfs import UNIX_EPOCH_JULIAN_MS, ClockVFS
+    from raftsql.engine.functions.system_clock import UNIX_EPOCH_JULIAN_MS
+    from raftsql.engine.sqlite.clock_vfs import ClockVFS
 
     def now(self: Any) -> int:
         return UNIX_EPOCH_JULIAN_MS + time.time_ns() // 1_000_000

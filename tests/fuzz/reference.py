@@ -85,6 +85,9 @@ class Environment(FunctionHost, ClockVFS):
         self.was_used = True
         return self._numbers
 
+    def now_ms(self) -> int:
+        return self.clock_ms
+
     def xCurrentTimeInt64(self) -> int:
         self.was_used = True
         return super().xCurrentTimeInt64()

@@ -350,7 +350,7 @@ _EXPRESSIONS: Final = {
     """,
     "clock": """
         random() | rand() | uuidv4() | hex(randomblob(3)) | CURRENT_TIMESTAMP | unixepoch('subsec')
-        last_insert_rowid() | changes() | total_changes()
+        uuidv7() | last_insert_rowid() | changes() | total_changes()
     """,
     "operator": "+ | - | * | / | % | || | = | < | IS | AND | OR | & | << | ->> | LIKE | GLOB",
     "compares": "= | < | > | IS NOT | !=",

@@ -211,6 +211,8 @@ def page() -> str:
             if not name.lower().startswith("django_")
         )
         + ", and the `django_*` date and time functions.\n",
+        "`uuidv4()` and `uuidv7()` return 32 hexadecimal digits. The values of `uuidv7()` sort by time, but are"
+        " unordered within one millisecond, and so within one write.\n",
         "As in SQLite, a column's DEFAULT may call an unknown function. Only a statement that needs the default value fails.\n",
         "An index may not call these functions, directly or through a VIRTUAL generated column, because SQLite can"
         " corrupt such an index. Index a STORED generated column instead: "

@@ -77,7 +77,6 @@ class DatabaseFeatures(SQLiteFeatures):
     can_return_rows_from_bulk_insert = True
     supports_aggregate_order_by_clause = True
     supports_json_field = True  # The SQLite backend would run a transaction to find out.
-    supports_uuid7_function = False
     django_test_expected_failures = SQLiteFeatures.django_test_expected_failures | {
         # The default of an added column stays in the schema.
         "schema.tests.SchemaTests.test_add_field_default_dropped",

@@ -26,7 +26,7 @@ from zoneinfo import ZoneInfo
 import apsw
 
 from raftsql.engine.errors import with_code
-from raftsql.engine.functions import regexp, vectors
+from raftsql.engine.functions import regexp, system_clock, vectors
 from raftsql.engine.functions.seeded_random import SeededRandom
 from raftsql.sql.allowlist import (
     ADDED_AGGREGATES,
@@ -144,6 +144,10 @@ class FunctionHost:
         if self._random is None:
             self._random = SeededRandom(self._seed)
         return self._random
+
+    def now_ms(self) -> int:
+        """Return the current time in Unix milliseconds."""
+        return system_clock.now_ms()
 
     def install(self, connection: apsw.Connection) -> None:
         """Register the functions on `connection`. Defaults, triggers and views may call them.
@@ -333,6 +337,12 @@ class Functions:
     def uuidv4(self) -> str:
         words = self._host.draw()
         return UUID(int=words.word() << 64 | words.word(), version=4).hex
+
+    def uuidv7(self) -> str:
+        """Return the time and random bits. A counter would be state that replicas don't share."""
+        words = self._host.draw()
+        random_bits = (words.word() & 0xFFFF) << 64 | words.word()
+        return UUID(int=self._host.now_ms() << 80 | random_bits, version=7).hex
 
     bit_and = _aggregate(lambda: Fold(operator.and_))
     bit_or = _aggregate(lambda: Fold(operator.or_))

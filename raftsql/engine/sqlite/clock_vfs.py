@@ -13,10 +13,8 @@ from typing import Final
 
 import apsw
 
+from raftsql.engine.functions.system_clock import UNIX_EPOCH_JULIAN_MS
 from raftsql.util.shortages import check_descriptor, with_descriptor
-
-UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000
-"""The Unix epoch in SQLite's time scale: milliseconds since noon on November 24, 4714 BC."""
 
 _Open: Final = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p, c_int, c_void_p)
 

@@ -244,6 +244,18 @@ def test_uuidv4_depends_on_seed(harness: Harness) -> None:
     assert {(len(text), UUID(text).version) for text in (*first, *other)} == {(32, 4)}
 
 
+def test_uuidv7_depends_on_clock_and_seed(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a, b DEFAULT (uuidv7()))")
+    clock_ms = 1_800_000_000_123
+    for seed in (5, 5, 6):
+        harness.sql("INSERT INTO t(a) VALUES (uuidv7())", seed=seed, clock_ms=clock_ms)
+    first, again, other = harness.rows("SELECT a, b FROM t")
+    assert first == again
+    values = {UUID(text) for text in (*first, *other)}
+    assert len(values) == 4
+    assert {(value.version, value.time) for value in values} == {(7, clock_ms)}
+
+
 def test_rand_depends_on_seed(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     for seed in (5, 5, 6):
