@@ -253,6 +253,13 @@ def test_misspelled_name_is_not_taken_for_string(table: Connection) -> None:
         table.execute(t"DELETE FROM t WHERE {'typo':i} <> ''")
 
 
+def test_parameter_in_pragma_fails_and_changes_no_setting(connection: Connection) -> None:
+    connection.execute(t"PRAGMA foreign_keys = {True:l}")
+    with pytest.raises(OperationalError, match="syntax error"):
+        connection.execute(t"PRAGMA foreign_keys = {True}")
+    assert connection.execute("PRAGMA foreign_keys").fetchall() == [(1,)]
+
+
 def test_adapter_may_make_a_list_one_value(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
