@@ -8,8 +8,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-import sqlalchemy
 from sqlalchemy import pool
+from sqlalchemy.connectors.asyncio import (
+    AsyncAdapt_dbapi_connection,
+    AsyncAdapt_dbapi_module,
+    AsyncAdapt_terminate,
+)
 from sqlalchemy.engine.url import URL
 from sqlalchemy.util import await_only
 
@@ -20,18 +24,6 @@ from raftsql_driver.sqlalchemy.dialect import (
     RaftsqlDialect,
     RaftsqlExecutionContext,
 )
-
-try:
-    from sqlalchemy.connectors.asyncio import (
-        AsyncAdapt_dbapi_connection,
-        AsyncAdapt_dbapi_module,
-        AsyncAdapt_terminate,
-    )
-except ImportError as error:
-    raise ImportError(
-        f"asyncio engines need SQLAlchemy 2.0.44 or later, but {sqlalchemy.__version__} is"
-        " installed; upgrade it, or use a blocking engine"
-    ) from error
 
 
 class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
