@@ -117,6 +117,24 @@ def test_page_examples_run(
         session.end()
 
 
+@pytest.mark.smoke
+def test_readme_example_runs_on_followers(
+    shared: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """A follower applies a write after it is acknowledged, so a stale read could miss the table."""
+    example = [block for block in blocks(ROOT / "README.md") if block.kind == "python"]
+    leader = shared.leader()
+    for follower in [node for node in shared.nodes if node is not leader] * 5:
+        drop_all(shared.url)
+        session = Session(tmp_path_factory.mktemp("page"), [follower.address])
+        try:
+            for block in example:
+                session.run_block(block)
+        finally:
+            session.end()
+        assert session.names["people"] == [(1, "Ada")]
+
+
 def _session(page: Path, directory: Path, request: pytest.FixtureRequest) -> Session:
     lines = [block for block in blocks(page) if not is_skipped(block, block.text)]
     setup = SETUP.get(name_of(page), id)
