@@ -1,8 +1,8 @@
 """Transfers snapshots, restore files and checksums between nodes.
 
-A node needs a snapshot of another node's database when the leader has compacted the log entries
-that the node is missing, or when its own database has diverged. Before a restore, every node needs
-the file to restore.
+A node needs a snapshot of another node's database when it is new, when the leader has compacted the
+log entries that it is missing, or when its own database has diverged. Before a restore, every node
+needs the file to restore.
 
 The receiver always pulls the file, and identifies it by its digest. An interrupted transfer resumes
 at the last offset. Each transfer uses a separate connection, to avoid delaying heartbeats. A call
@@ -517,7 +517,7 @@ class FileTransfer:
             self._database.snapshots.report_progress(request.hello.node)
             offset += len(data)
 
-    # Sending snapshots to followers that need compacted log entries.
+    # Sending snapshots to followers.
 
     @property
     def snapshots_sending(self) -> int:

@@ -95,6 +95,7 @@ def random_settings(rng: Random) -> Settings:
     calm = focused or rng.random() < 0.25
     pick = rng.choice
     limits = _random_limits(rng)
+    limits["max_entries_for_new_node"] = limits["max_tail_entries"]  # Usually short.
     drift = pick([0.0, 0.02, 0.045, 0.045, 0.3])
     if drift == 0.3:
         limits["max_drift_ms"] = 150  # The lease must allow for this much drift.
