@@ -36,6 +36,7 @@ class DatabaseSummary(msgspec.Struct):
     blocked_writes: BlockedWrites | None = None
     write_lock_holder: WriteLockHolder | None = None
     writes_delayed_for: int | None = None
+    writes_delayed_reason: str | None = None
 
 
 class NodeStatus(DatabaseStatus, kw_only=True):

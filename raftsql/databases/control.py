@@ -122,6 +122,7 @@ def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
         blocked_writes=status.blocked_writes,
         write_lock_holder=status.write_lock_holder if status.blocked_writes else None,
         writes_delayed_for=status.writes_delayed_for,
+        writes_delayed_reason=status.writes_delayed_reason,
     )
 
 

@@ -200,8 +200,9 @@ METRICS: Final = (
     Spec(
         "writes_delayed_seconds_total",
         COUNTER,
-        "Time for which this leader has delayed writes, so that a follower can keep up",
-        ("peer",),
+        "Time for which this leader has delayed writes, so that a follower can keep up"
+        " (slow_successor) or catch up (catching_up)",
+        ("peer", "reason"),
     ),
     Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),
     Spec("sessions", GAUGE, "Number of client sessions kept in the cluster to deduplicate retries"),

@@ -10,11 +10,12 @@ from raftsql.raft.flow_control import (
     UNLIMITED,
     WINDOW_MS,
     ApplyMeter,
+    DelayReason,
     Pace,
     Throttle,
     choose_pace,
 )
-from raftsql.raft.messages import NO_NODE, Impairment
+from raftsql.raft.messages import Impairment
 from raftsql.raft.progress import Progress
 
 
@@ -70,6 +71,7 @@ def test_follower_that_keeps_up_asks_for_nothing() -> None:
     for _ in range(10):
         follower.apply(200, ms=90)
     assert follower.pace_us(200) == 0
+    assert follower.meter.entry_us == 450
 
 
 def test_fixed_cost_of_a_batch_is_no_overload() -> None:
@@ -115,34 +117,76 @@ def test_follower_stops_asking_while_it_makes_no_progress(overloaded: Follower) 
     assert overloaded.pace_us(10_000) == 0
 
 
-def peer(pace_us: int, applied: int = 0, impairment: Impairment = Impairment.NONE) -> Progress:
-    return Progress(1, 0, applied=applied, impairment=impairment, pace_us=pace_us)
+VOTERS = [1, 2, 3, 4, 5]
+LEARNER = 6
+ABSURD = 2**64 - 1
+
+
+def peer(
+    pace_us: int, applied: int = 0, impairment: Impairment = Impairment.NONE, *, entry_us: int = 0
+) -> Progress:
+    return Progress(
+        1, 0, applied=applied, impairment=impairment, pace_us=pace_us, entry_us=entry_us
+    )
+
+
+def behind(entry_us: int) -> Progress:
+    return peer(MAX_SLOWDOWN * entry_us, impairment=Impairment.BEHIND, entry_us=entry_us)
 
 
 def test_follows_fastest_follower_that_can_serve() -> None:
-    behind = peer(0, impairment=Impairment.BEHIND)
-    assert choose_pace({2: peer(900, 9), 3: peer(500), 4: behind}, voters=5) == Pace(3, 500)
+    idle = peer(0, impairment=Impairment.BEHIND)
+    assert choose_pace({2: peer(900, 9), 3: peer(500), 4: idle}, VOTERS) == Pace(3, 500)
 
 
 def test_follows_most_advanced_follower_if_none_can_serve() -> None:
     peers = {2: peer(900, 9, Impairment.BEHIND), 3: peer(0, 2, Impairment.STUCK)}
-    assert choose_pace(peers, voters=3) == Pace(2, 900)
+    assert choose_pace(peers, VOTERS) == Pace(2, 900)
 
 
-@pytest.mark.parametrize(("reporting", "voters"), [(0, 1), (1, 2), (1, 3), (2, 5)])
-def test_no_limit_if_other_voters_cannot_elect_a_leader(reporting: int, voters: int) -> None:
-    assert choose_pace({node: peer(900) for node in range(reporting)}, voters) == UNLIMITED
+def test_follows_remaining_follower_although_no_failover_is_possible() -> None:
+    assert choose_pace({2: peer(900)}, VOTERS) == Pace(2, 900)
+    assert choose_pace({}, VOTERS) == UNLIMITED
 
 
-def test_voter_with_hung_disk_cannot_elect_a_leader() -> None:
-    peers = {2: peer(900), 3: peer(0, impairment=Impairment.HUNG_DISK)}
-    assert choose_pace(peers, voters=3) == UNLIMITED
+def test_learner_is_no_successor_unless_it_is_the_only_follower() -> None:
+    assert choose_pace({2: peer(900), LEARNER: peer(0)}, VOTERS) == Pace(2, 900)
+    assert choose_pace({LEARNER: behind(900)}, [1]) == Pace(LEARNER, 1_800)
+
+
+@pytest.mark.parametrize("member", [3, LEARNER])
+@pytest.mark.parametrize("best_pace_us", [1_000, 500, 0], ids=["saturated", "paced", "keeps up"])
+def test_leaves_a_third_to_member_that_is_behind(member: int, best_pace_us: int) -> None:
+    peers = {2: peer(best_pace_us, entry_us=1_000), member: behind(1_100)}
+    assert choose_pace(peers, VOTERS) == Pace(member, 1_500, DelayReason.CATCHING_UP)
+
+
+def test_member_that_has_caught_up_keeps_its_room_if_it_is_a_little_slower() -> None:
+    peers = {2: peer(500, entry_us=1_000), 3: peer(1_200, entry_us=1_200)}
+    assert choose_pace(peers, VOTERS) == Pace(3, 1_200, DelayReason.SLOW_SUCCESSOR)
+
+
+def test_member_that_cannot_catch_up_slows_nobody() -> None:
+    peers = {2: peer(1_000, entry_us=1_000), 3: behind(1_500)}
+    assert choose_pace(peers, VOTERS) == Pace(2, 1_000)
+
+
+def test_member_that_makes_no_progress_slows_nobody() -> None:
+    stalled = peer(0, impairment=Impairment.BEHIND, entry_us=1_000)
+    assert choose_pace({2: peer(0, entry_us=1_000), 3: stalled}, VOTERS).entry_us == 0
+
+
+@pytest.mark.parametrize("impairment", Impairment)
+@pytest.mark.parametrize("entry_us", [0, 1, 1_000, ABSURD])
+def test_absurd_report_takes_at_most_a_third(impairment: Impairment, entry_us: int) -> None:
+    absurd = peer(ABSURD, ABSURD, impairment, entry_us=entry_us)
+    assert choose_pace({2: peer(1_000, entry_us=1_000), 3: absurd}, VOTERS).entry_us <= 1_500
 
 
 def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None:
     throttle, pace, now = Throttle(), Pace(2, 10_000), 5_000
     assert throttle.admits(now, UNLIMITED, last_index=0)
-    assert throttle.delays_for(now) == NO_NODE
+    assert throttle.cause_of_delay(now) is None
     for index in range(1, 101):
         if not throttle.admits(now, pace, index):
             assert throttle.retry_at is not None
@@ -150,9 +194,9 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
             throttle.record_delay(now)
             assert throttle.admits(now, pace, index)
     assert now == 5_000 + 100 * 10 - APPLY_BATCH_MS
-    assert throttle.delayed_ms == {2: now - 5_000}
-    assert throttle.delays_for(now) == 2
-    assert throttle.delays_for(now + 2 * MAX_DELAY_MS) == NO_NODE
+    assert throttle.delayed_ms == {(2, DelayReason.SLOW_SUCCESSOR): now - 5_000}
+    assert throttle.cause_of_delay(now) == pace
+    assert throttle.cause_of_delay(now + 2 * MAX_DELAY_MS) is None
 
 
 def test_limits_batch_to_target_backlog() -> None:

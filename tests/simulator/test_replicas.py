@@ -17,6 +17,7 @@ from tests.simulator.replicas.injected_bugs import (
     find_bug,
 )
 from tests.simulator.replicas.simulation import Scenario, simulate
+from tests.simulator.replicas.slow_followers import Comeback
 from tests.support.marks import sample
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
@@ -58,6 +59,7 @@ def test_flow_control_bounds_the_backlog_of_slow_followers() -> None:
     outcomes = [simulate(seed, slow=True) for seed in (4, 5, 11, 15, 22, 23, 374, 480)]
     assert {outcome.seed: outcome.failure for outcome in outcomes if outcome.failure} == {}
     assert {outcome.throttled for outcome in outcomes} == {True, False}
+    assert {outcome.comeback for outcome in outcomes} == {*Comeback}
 
 
 @pytest.mark.slow

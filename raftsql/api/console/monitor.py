@@ -12,7 +12,7 @@ import asyncio
 import re
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
@@ -30,6 +30,7 @@ from raftsql.api.redaction import redact_status
 from raftsql.api.status import DatabaseSummary, NodeStatus
 from raftsql.auth.authenticator import Caller
 from raftsql.net.dialer import Dialer
+from raftsql.raft.flow_control import describe_delay
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import MemberStatus
@@ -206,7 +207,7 @@ def _databases(local: NodeStatus, fresh: Mapping[int, NodeStatus]) -> list[dict[
         latest = max(by_node.values(), key=lambda d: (d.term, not d.problem))
         problems = [f"node {node}: {d.problem}" for node, d in by_node.items() if d.problem]
         blocked = ["writes are blocked"] if any(d.blocked_writes for d in by_node.values()) else []
-        delayed = [_delayed(n) for d in by_node.values() if (n := d.writes_delayed_for)]
+        delayed = [text for d in by_node.values() for text in _delayed(d)]
         return {
             "name": own.name,
             "leader": latest.leader,
@@ -218,8 +219,9 @@ def _databases(local: NodeStatus, fresh: Mapping[int, NodeStatus]) -> list[dict[
     return list(map(describe, local.databases))
 
 
-def _delayed(follower: int) -> str:
-    return f"writes are delayed so that node {follower} can keep up"
+def _delayed(status: NodeStatus | DatabaseSummary) -> Iterator[str]:
+    if follower := status.writes_delayed_for:
+        yield f"writes are delayed {describe_delay(follower, status.writes_delayed_reason)}"
 
 
 def _member(
@@ -269,8 +271,7 @@ def alerts(
             messages.append(f"node {node} is not ready: {status.unready_reason}")
         if status.blocked_writes:
             messages.append("writes are blocked; the Statements view shows what is running")
-        if status.writes_delayed_for:
-            messages.append(_delayed(status.writes_delayed_for))
+        messages += _delayed(status)
         if (status.last_verify or {}).get("equal") is False:
             messages.append("the replicas have diverged; run `raftsql verify` for details")
         messages += [f"node {node}: {problem}" for problem in status.problems]

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from raftsql.raft.flow_control import MAX_DELAY_MS
-from raftsql.raft.messages import NO_NODE, Append, HeartbeatResponse, NodeId
+from raftsql.raft.messages import Append, AppendAccepted, HeartbeatResponse, NodeId
 from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness
 
@@ -38,7 +38,8 @@ def waiting_write(leader: ReplicaHarness, **fields: int) -> RecordingReply:
     reply = leader.write(INSERT, **fields)
     run_for(leader, 2 * STEP_MS, ABSURD)
     assert reply.response_count == 0
-    assert leader.replica.writes_delayed_for == 2
+    assert leader.replica.cause_of_delay is not None
+    assert leader.replica.cause_of_delay.follower == 2
     return reply
 
 
@@ -57,11 +58,20 @@ def test_one_follower_without_a_backlog_ends_the_delay(delaying: ReplicaHarness)
 
 
 def test_follower_that_stops_reporting_ends_the_delay(delaying: ReplicaHarness) -> None:
+    for _ in range(2 * MAX_DELAY_MS // STEP_MS):  # Only acknowledgments keep the leader in office.
+        delaying.receive(AppendAccepted(delaying.node.term, delaying.node.log.last.index, 1), 2)
+        run_for(delaying, STEP_MS, {})
+    replies = [delaying.write(INSERT) for _ in range(5)]
+    run_for(delaying, STEP_MS, {})
+    assert [reply.done.changes for reply in replies] == [1] * 5
+    assert delaying.replica.cause_of_delay is None
+
+
+def test_delay_continues_while_the_other_follower_is_down(delaying: ReplicaHarness) -> None:
     run_for(delaying, 2 * MAX_DELAY_MS, {2: ABSURD[2]})
     replies = [delaying.write(INSERT) for _ in range(5)]
     run_for(delaying, STEP_MS, {2: ABSURD[2]})
-    assert [reply.done.changes for reply in replies] == [1] * 5
-    assert delaying.replica.writes_delayed_for == NO_NODE
+    assert sum(reply.response_count for reply in replies) == 1
 
 
 def test_delayed_write_obeys_its_timeout(delaying: ReplicaHarness) -> None:
@@ -92,6 +102,6 @@ def test_lost_leadership_ends_the_delay(delaying: ReplicaHarness) -> None:
     reply = waiting_write(delaying)
     delaying.lose_leadership()
     assert reply.error_code is ErrorCode.NOT_LEADER
-    assert delaying.replica.writes_delayed_for == NO_NODE
+    assert delaying.replica.cause_of_delay is None
     delaying.advance(STEP_MS)
     assert not delaying.replica.has_work

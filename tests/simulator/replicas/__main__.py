@@ -40,6 +40,7 @@ def main() -> int:
     failed = counts = transactions = reads = snapshots = crashes = mixed_commits = throttled = 0
     concurrent_commits: Counter[str] = Counter()
     maintenance: Counter[str] = Counter()
+    comebacks: Counter[str] = Counter()
     run = partial(simulate, trace=options.verbose and single_seed, **modes)
     for outcome in parallel_map(run, seeds, 1 if single_seed else options.jobs):
         concurrent_commits += outcome.concurrent_commits
@@ -47,6 +48,7 @@ def main() -> int:
         reads, snapshots = reads + outcome.reads, snapshots + outcome.snapshots
         crashes += outcome.crashes
         throttled += outcome.throttled
+        comebacks[str(outcome.comeback)] += 1
         maintenance += outcome.maintenance
         mixed_commits += outcome.mixed_commits.total()
         if outcome.failure is not None:
@@ -65,6 +67,7 @@ def main() -> int:
     print(f"Maintenance: {dict(maintenance)}")
     if options.slow:
         print(f"Seeds in which flow control delayed the steady load: {throttled}")
+        print(f"Followers that left under that load: {dict(comebacks)}")
     return 1 if failed else 0
 
 

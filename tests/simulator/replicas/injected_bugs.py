@@ -1,7 +1,7 @@
 """Bugs that are injected into the replica to verify that the simulator detects them."""
 
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 from unittest.mock import ANY, patch
@@ -20,8 +20,8 @@ from raftsql.engine.writes.log_replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
 from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.engine.writes.uncommitted import ExecutedCommand, UncommittedWork
-from raftsql.raft import leader
-from raftsql.raft.flow_control import ApplyMeter, Pace
+from raftsql.raft import flow_control, leader
+from raftsql.raft.flow_control import ApplyMeter, Pace, choose_pace
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
@@ -97,9 +97,14 @@ def _ignores_holder(self: WriteLock, node: Node) -> None:
 _grant = WriteLock.grant
 
 
-def _follows_slowest(reporting: Mapping[int, Progress], voters: int) -> Pace:
+def _follows_slowest(reporting: Mapping[int, Progress], voters: Collection[int]) -> Pace:
     paces = [Pace(node, peer.pace_us) for node, peer in reporting.items()]
     return max(paces, key=lambda pace: pace.entry_us, default=Pace())
+
+
+def _lifts_limit(reporting: Mapping[int, Progress], voters: Collection[int]) -> Pace:
+    can_fail_over = 2 * len(reporting.keys() & voters) > len(voters)
+    return choose_pace(reporting, voters) if can_fail_over else Pace()
 
 
 def _reports_unknown_as_failed(self: PendingWrites, leader: int) -> None:
@@ -244,6 +249,8 @@ _respond = LocalVacuum.respond
 FLOW_CONTROL_BUGS: dict[str, tuple[object, str, object]] = {
     "there is no flow control": (ApplyMeter, "pace_us", lambda *_: 0),
     "flow control follows the slowest follower": (leader, "choose_pace", _follows_slowest),
+    "there is no flow control while no failover is possible": (leader, "choose_pace", _lifts_limit),
+    "flow control leaves no room to catch up": (flow_control, "ROOM", 0),
 }
 
 BUGS: dict[str, Patch] = {

@@ -6,15 +6,22 @@ faults have ended, writers offer several times what a slow node can apply:
 - Writes never pause for two seconds.
 - The best follower's backlog returns to its bound, and stays there.
 - The writers still get most of that follower's speed. If it is fast, no write is delayed.
+- A failover would stay quick while as many followers as possible are down.
+- One of them returns, or is replaced. It isn't ready until it has caught up. If it is as fast as
+  the others, it catches up and votes, and the writers keep most of their speed. If it is much
+  slower, it delays nobody.
 - After the leader crashes, writes continue within two seconds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from enum import StrEnum, auto
+from itertools import permutations
 from random import Random
 from typing import TYPE_CHECKING
 
 from raftsql.raft.flow_control import APPLY_BATCH_MS
-from raftsql.raft.messages import Entry
+from raftsql.raft.membership import AddMember, Change, RemoveMember
+from raftsql.raft.messages import Entry, NodeId
 from tests.simulator.network import SlowLink
 from tests.simulator.replicas.clients import Client, Script
 from tests.simulator.replicas.process import Process
@@ -39,6 +46,18 @@ HOPELESS_MS = 20_000
 
 MAX_RETURN_MS = 3 * HOPELESS_MS
 
+AWAY_MS = 2_000
+SNAPSHOT_MS = 1_500
+"""The duration of a transfer, by which a replacement is behind after its snapshot."""
+
+
+class Comeback(StrEnum):
+    """What becomes of a follower that has left."""
+
+    RETURNS = auto()
+    REPLACED = auto()
+    RETURNS_SLOWER = auto()
+
 
 class SlowFollowers:
     """The speeds of one simulation's nodes, and its steady load."""
@@ -57,6 +76,8 @@ class SlowFollowers:
             node: 0 if node in fast else round(self.entry_us * rng.uniform(1, 1.5))
             for node in sim.processes
         }
+        self.comeback = list(Comeback)[seed // 4 % len(Comeback)]
+        self._new_node = len(sim.processes) + 1
 
     def next_batch(self, process: Process, entries: Sequence[Entry]) -> tuple[int, int]:
         """Return how many of `entries` a node applies before its time is up, and their duration."""
@@ -72,7 +93,7 @@ class SlowFollowers:
         sim.advance(STEADY_MS)  # The last faults end by themselves.
         sim.wait(lambda: all(p.node and p.node.leader for p in sim.processes.values()), "a leader")
         latency_us = rng.choice([0, 0, 10 * MS, 75 * MS])
-        for link in ((a, b) for a in sim.processes for b in sim.processes if a != b):
+        for link in permutations([*sim.processes, self._new_node], 2):
             sim.network.slow[link] = SlowLink(100 << 20, latency_us)
         # Each writer waits for a round trip, so a longer one takes more writers.
         overload = rng.choice([2, 4, 8])
@@ -88,6 +109,7 @@ class SlowFollowers:
         sim.wait(lambda: self._commit_index() > index, "the first write", MAX_RETURN_MS)
         self._written_at = sim.timeline.now
         self._wait_for_steady_backlog()
+        self._lose_followers()
         self._fail_over()
         self.is_running = False
         self._mean_us = dict.fromkeys(self._mean_us, 0)  # The slowest backlog has no bound.
@@ -112,10 +134,100 @@ class SlowFollowers:
             has_installed = self._installs_on_fast_nodes() > installs
             assert has_installed, "flow control: writes are delayed, although a follower is fast"
         elif self._delayed_ms() > delayed_ms:
-            entry_us = mean_us * (1 + self._fixed_us / max(mean_us, APPLY_BATCH_MS * MS))
-            share = (self._commit_index() - index) * entry_us / (STEADY_MS * MS)
-            assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
+            self._check_speed(mean_us, self._commit_index() - index, STEADY_MS * MS)
             sim.throttled = True
+
+    def _check_speed(self, mean_us: int, entries: int, elapsed_us: int) -> None:
+        share = entries * self._with_fixed_cost(mean_us) / elapsed_us
+        assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
+
+    def _with_fixed_cost(self, mean_us: int) -> float:
+        return mean_us * (1 + self._fixed_us / max(mean_us, APPLY_BATCH_MS * MS))
+
+    def _lose_followers(self) -> None:
+        """Stop half of the followers, but not the best one, and then bring them back."""
+        sim = self._sim
+        sim.compaction_probability = 0.0  # A snapshot would spare them their backlog.
+        sim.snapshot_us = SNAPSHOT_MS * MS
+        followers = [process for process in sim.processes.values() if not process.leads]
+        followers.sort(key=lambda process: (self._backlog_ms(process), self._mean_us[process.id]))
+        best, *others = followers
+        member, *absent = self._rng.sample(others, len(followers) // 2)
+        for process in member, *absent:
+            process.crash()
+        self._continue_for(AWAY_MS)
+        missed = self._commit_index()
+        self._continue_for(200)  # No message from before that index is still in flight.
+        for process in absent:
+            process.start()
+        if self.comeback is Comeback.REPLACED:
+            member = self._replace(member)
+        else:
+            member.start()
+        best_us = min(self._mean_us[process.id] for process in followers)
+        if self.comeback is Comeback.RETURNS_SLOWER:
+            self._mean_us[member.id] = 8 * (self._mean_us[best.id] + self._fixed_us + MS)
+            self._check_delays_nobody(member)
+        else:
+            self._mean_us[member.id] = best_us
+            self._wait_until_caught_up(member, missed)
+        sim.snapshot_us = 0
+
+    def _replace(self, lost: Process) -> Process:
+        sim, node = self._sim, self._new_node
+        self._change(RemoveMember(lost.id))
+        del sim.processes[lost.id]
+        self._mean_us[node] = 0
+        process = sim.add_process(node, None)
+        self._change(AddMember(node, f"n{node}", f"d{node}"))
+        return process
+
+    def _change(self, change: Change) -> None:
+        leader, errors = self._sim.leader(), []
+        assert leader is not None
+        assert leader.replica is not None
+        leader.replica.change(change, errors.append)
+        leader.pump()
+        self._continue_until(lambda: bool(errors), MAX_PAUSE_MS, "a membership change is pending")
+        assert errors == [None], f"flow control: {change} has failed: {errors}"
+
+    def _wait_until_caught_up(self, member: Process, missed: int) -> None:
+        def has_caught_up() -> bool:
+            node = member.node
+            assert node is not None
+            is_voter = node.membership.is_voter(member.id)
+            is_ready = is_voter and node.knows_commit_index and not node.impairment
+            assert node.log.applied >= missed or not is_ready, "fitness: a node is ready too early"
+            return is_ready and self._backlog_ms(member) <= BOUND_MS
+
+        sim, mean_us = self._sim, self._mean_us[member.id]
+        began, index, delayed_ms = sim.timeline.now, self._commit_index(), self._delayed_ms()
+        # A third of the speed takes three times as long. A snapshot may be lost and sent again.
+        backlog_ms = (index - member.applied) * self._with_fixed_cost(mean_us) / MS
+        limit_ms = round(4 * (backlog_ms + SNAPSHOT_MS)) + STEADY_MS
+        self._continue_until(has_caught_up, limit_ms, "an equally fast member is still behind")
+        elapsed_us = sim.timeline.now - began
+        if mean_us and elapsed_us > STEADY_MS * MS and self._delayed_ms() > delayed_ms:
+            self._check_speed(mean_us, self._commit_index() - index, elapsed_us)
+
+    def _check_delays_nobody(self, member: Process) -> None:
+        before = self._delayed_ms(member.id)
+        self._continue_for(STEADY_MS)
+        delayed_ms = self._delayed_ms(member.id) - before
+        assert not delayed_ms, f"flow control: a hopeless member delayed writes by {delayed_ms} ms"
+
+    def _continue_for(self, ms: int) -> None:
+        for _ in range(ms // 50):
+            self._advance()
+            backlog_ms, _ = self._best_follower()
+            assert backlog_ms < MAX_PAUSE_MS, f"flow control: a failover would take {backlog_ms} ms"
+
+    def _continue_until(self, is_done: Callable[[], bool], limit_ms: int, problem: str) -> None:
+        for _ in range(limit_ms // 50):
+            if is_done():
+                return
+            self._continue_for(50)
+        raise AssertionError(f"flow control: {problem} after {limit_ms} ms")
 
     def _fail_over(self) -> None:
         sim = self._sim
@@ -152,9 +264,11 @@ class SlowFollowers:
     def _commit_index(self) -> int:
         return max(p.node.log.committed for p in self._sim.processes.values() if p.node)
 
-    def _delayed_ms(self) -> int:
-        replicas = (process.replica for process in self._sim.processes.values())
-        return sum(replica.lock.throttle.delayed_ms.total() for replica in replicas if replica)
+    def _delayed_ms(self, member: NodeId | None = None) -> int:
+        """Return for how long writes were delayed, for one member or for all."""
+        replicas = [p.replica for p in self._sim.processes.values() if p.replica]
+        delays = (each for replica in replicas for each in replica.lock.throttle.delayed_ms.items())
+        return sum(ms for (node, _), ms in delays if member in (node, None))
 
     def _installs_on_fast_nodes(self) -> int:
         fast = (p for p in self._sim.processes.values() if not self._mean_us[p.id])
@@ -162,12 +276,13 @@ class SlowFollowers:
 
     def _best_follower(self) -> tuple[int, int]:
         """Return the smallest backlog in milliseconds, and that follower's time per entry."""
-        backlogs = []
-        for process in self._sim.processes.values():
-            if process.node is not None and not process.leads:
-                log, mean_us = process.node.log, self._mean_us[process.id]
-                backlogs.append(((log.committed - log.applied) * mean_us // MS, mean_us))
-        return min(backlogs)
+        followers = [p for p in self._sim.processes.values() if p.node and not p.leads]
+        return min((self._backlog_ms(p), self._mean_us[p.id]) for p in followers)
+
+    def _backlog_ms(self, process: Process) -> int:
+        assert process.node is not None
+        log = process.node.log
+        return (log.committed - log.applied) * self._mean_us[process.id] // MS
 
 
 class _Writer(Client):
