@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql.raft.config import RaftConfig
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
@@ -93,6 +94,24 @@ def test_new_node_is_not_ready_while_a_database_is_copied(cluster: Cluster) -> N
     assert run("compact", "--url", first.url + "orders").returncode == 0
     node = cluster.node("--join", first.address).start()
     node.wait_for(lambda s: "orders is being copied" in str(s["unready_reason"]), "the copy")
+
+
+def test_new_node_gets_snapshot_of_each_database_with_long_log(cluster: Cluster) -> None:
+    first = cluster.bootstrap()
+    assert run("database", "create", "orders", "--url", first.url).returncode == 0
+    writes = RaftConfig(node=1, cluster=1).max_entries_for_new_node
+    for name in "main", "orders":
+        with raftsql.connect(first.url + name, autocommit=True) as connection:
+            connection.execute("CREATE TABLE t(x)")
+            for _ in range(writes):
+                connection.execute("INSERT INTO t VALUES (1)")
+    node = cluster.node("--join", first.address).start()
+    node.wait_for(lambda status: status["ready"], "the node to be ready")
+    for name in "main", "orders":
+        old, new = (
+            AdminClient(parse(n.url + name)).call("Status", n.address) for n in (first, node)
+        )
+        assert old["first_index"] < writes < new["first_index"]
 
 
 def test_leader_with_empty_disk_replaces_itself(cluster: Cluster, admin: AdminClient) -> None:
