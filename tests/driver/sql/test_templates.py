@@ -65,7 +65,7 @@ def field(value: Any, spec: str) -> Template:
     return Template(Interpolation(value, "value", None, spec))
 
 
-def run(template: Template) -> tuple[list[str], list[Any]]:
+def run(template: Template, schema: Template = t"") -> tuple[list[str], list[Any]]:
     """Return the column names and the rows that SQLite produces for a template."""
     sql, values = expand(template, None)
     parameters = conversion.parameters(sql, values)
@@ -77,6 +77,7 @@ def run(template: Template) -> tuple[list[str], list[Any]]:
         return True
 
     with closing(apsw.Connection(":memory:")) as database:
+        database.execute(expand(schema, None)[0])
         database.exec_trace = trace
         rows = database.execute(sql, parameters).fetchall()
     assert len(names) == 1, "the template is one statement"
@@ -113,15 +114,16 @@ def test_values_come_back_unchanged(values: list[Any], spec: str) -> None:
 
 
 @given(st.lists(TEXTS, min_size=1, max_size=3))
-@example([HostileStr("a`, 2 AS `b")])
+@example([HostileStr("a`, 2 AS `b"), "true", ""])
 def test_names_come_back_unchanged(names: list[str]) -> None:
     for name in names:
-        template = t"SELECT t.{name:i}, {[name, name]:i,} FROM (SELECT 7 AS {name:i}) AS t"
+        template = t"SELECT t.{name:i}, {[name, name]:i,} FROM t"
         if may_reject(name, "i"):
             with pytest.raises(ProgrammingError):
                 run(template)
         else:
-            assert run(template)[1] == [(7, 7, 7)]
+            schema = t"CREATE TABLE t({name:i}); INSERT INTO t VALUES (7)"
+            assert run(template, schema)[1] == [(7, 7, 7)]
             assert run(t"SELECT 7 AS {name:i}")[0] == [str.__str__(name)]
 
 
