@@ -37,9 +37,12 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: docker build -f deploy/Dockerfile -t raftsql:nightly .
       - run: kind create cluster --wait 5m && kind load docker-image raftsql:nightly
-      - run: python3 deploy/helm/acceptance.py raftsql:nightly
+      - run: python3.15 deploy/helm/acceptance.py raftsql:nightly
 
   flaky-tests:
     name: make test, ten times on a busy machine

@@ -1,6 +1,6 @@
 """Tests the chart on the cluster that `kubectl` points to, while a client keeps writing.
 
-Usage: python3 deploy/helm/acceptance.py REPOSITORY:TAG
+Usage: python3.15 deploy/helm/acceptance.py REPOSITORY:TAG
 
 Requires kubectl, Helm, an image that the cluster can use, and a default storage class. The script
 works in a new namespace with the "restricted" Pod Security level, and deletes it after a success.

@@ -5,6 +5,7 @@ import configparser
 import json
 import re
 import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -179,6 +180,19 @@ def test_playbook_uses_known_settings_and_installs_their_files() -> None:
     unit = (DEPLOY / "systemd" / "raftsql.service").read_text()
     used = set(re.findall(r"/etc/raftsql/[\w.-]+", f"{unit} {settings}"))
     assert set(variables["files"]) == used | {"/etc/systemd/system/raftsql.service"}
+
+
+# Kubernetes.
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["docs/operations/kubernetes.md", "deploy/helm/acceptance.py", ".github/workflows/nightly.yml"],
+)
+def test_acceptance_script_is_run_with_the_required_python(path: str) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    (python,) = re.findall(r"(python\S*) deploy/helm/acceptance.py", (ROOT / path).read_text())
+    assert python == "python" + project["requires-python"].removeprefix(">=")
 
 
 # Prometheus and Grafana.
