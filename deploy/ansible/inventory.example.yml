@@ -10,8 +10,11 @@ raftsql:
     #   raftsql_host_settings: {learner: true} # Has all data, but doesn't vote.
   vars:
     ansible_user: root # Or a user who may run sudo.
-    ansible_python_interpreter: /usr/local/bin/python3.15 # The nodes run on this Python too.
+    ansible_python_interpreter: /usr/bin/python3 # Before 2.22, Ansible doesn't run on Python 3.15.
     ansible_pipelining: true
+
+    # The Python that the nodes run on.
+    raftsql_python: /usr/local/bin/python3.15
 
     # The workstation's directory for the keys and passwords. Each cluster needs its own.
     raftsql_dir: ~/raftsql-cluster

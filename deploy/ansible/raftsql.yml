@@ -37,14 +37,26 @@
         quiet: true
       loop: "{{ writable_dirs }}"
 
-    # Ansible's modules may not run on an unsupported Python.
-    - name: Check Python
-      ansible.builtin.raw: >-
-        {{ python | quote }} -c 'import ensurepip, sys; print(sys.implementation.cache_tag);
-        sys.exit(sys.version_info < (3, 15))' ||
-        { echo 'raftsql needs Python 3.15 or later with venv.
-        Install it, and set ansible_python_interpreter.'; exit 1; }
+    # The unit's ProtectHome hides home directories, which is where uv and pyenv install Python.
+    - name: Check the nodes' Python
+      ansible.builtin.shell: |
+        {{ python | quote }} - <<'END' && exit
+        import ensurepip, os, sys
+        paths = sys.executable, os.path.realpath(sys.executable)
+        print(sys.implementation.cache_tag)
+        sys.exit(sys.version_info < (3, 15) or any(path.startswith(("/home/", "/root/")) for path in paths))
+        END
+        echo {{ python | quote }} 'is not Python 3.15 or later with venv, outside /home and /root.' \
+          'Install one as docs/operations/deployment.md describes, or set raftsql_python.'
+        exit 1
       register: interpreter
+      changed_when: false
+
+    # The service user doesn't exist yet.
+    - name: Check that an unprivileged user can run it
+      ansible.builtin.shell: |
+        runuser -u nobody -- {{ python | quote }} -I -c 'import ensurepip' ||
+          { echo 'All users must be able to run' {{ python | quote }}'. Install it with umask 022.'; exit 1; }
       changed_when: false
 
     - name: Read the checksums of the installed files
@@ -84,19 +96,27 @@
       become: false
       run_once: true
       block:
-        - name: Create the cluster's directory, which Git ignores
+        # A distribution's Ansible runs on an older Python, and so may an existing environment.
+        - name: Create the cluster's directory, which Git ignores, and a virtual environment
           ansible.builtin.shell: |
             set -e
+            is_supported() { "$1" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; }
+            bin={{ local | quote }}/venv/bin
+            if is_supported "$bin/python" && [ -e "$bin/hatchling" ]; then exit; fi
+            python={{ ansible_playbook_python | quote }}
+            is_supported "$python" || python=python3.15
+            is_supported "$python" || { echo 'This workstation needs python3.15 with venv in PATH.'; exit 1; }
             umask 077
             mkdir -p {{ local | quote }}
             cd {{ local | quote }}
             chmod 700 .
             echo '*' >> .gitignore
             touch environment
-            {{ ansible_playbook_python | quote }} -m venv venv
+            "$python" -m venv --clear venv
             venv/bin/pip install --quiet -c {{ clone | quote }}/constraints.txt hatchling
-          args:
-            creates: "{{ local }}/venv/bin/hatchling"
+            echo created
+          register: workstation
+          changed_when: "'created' in workstation.stdout"
 
         # The build is reproducible, so the wheel's checksum changes only with the sources.
         - name: Build a wheel from the clone

@@ -2,7 +2,7 @@
 
 clone: "{{ playbook_dir | dirname | dirname }}"
 local: "{{ raftsql_dir | expanduser | realpath }}"
-python: "{{ ansible_python_interpreter | default('python3.15') }}"
+python: "{{ raftsql_python | default('python3.15') }}"
 
 host: "{{ inventory_hostname | regex_replace('^(.*:.*)$', '[\\1]') }}"
 addresses: >-

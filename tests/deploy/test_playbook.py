@@ -1,6 +1,7 @@
-"""The values that the playbook derives from an inventory, and its steps in Python."""
+"""The values that the playbook derives from an inventory, its choice of Python, and its steps."""
 
 import os
+import re
 import runpy
 import subprocess
 import sys
@@ -14,9 +15,11 @@ import yaml
 
 from raftsql.cli.main import main
 from raftsql_shell.output import CommandError
+from tests.deploy.pythons import write_python
 
 ANSIBLE = Path(__file__).parents[2] / "deploy/ansible"
 STEPS = runpy.run_path(str(ANSIBLE / "steps.py"))
+PREPARE = yaml.safe_load((ANSIBLE / "raftsql.yml").read_text())[0]
 
 HOSTS = {
     "10.0.0.1": {
@@ -31,6 +34,26 @@ HOSTS = {
 }
 
 
+def run_play(
+    directory: Path, play: dict[str, Any], hosts: dict[str, Any]
+) -> subprocess.CompletedProcess[str]:
+    """Run a play on this machine, which stands in for all hosts."""
+    variables = {"ansible_python_interpreter": sys.executable, "ansible_remote_tmp": str(directory)}
+    inventory = {"hosts": hosts, "vars": variables}
+    play = play | {"become": False, "vars_files": [str(ANSIBLE / "vars.yml")]}
+    (directory / "play.yml").write_text(yaml.safe_dump([play]))
+    (directory / "hosts.yml").write_text(yaml.safe_dump({"raftsql": inventory}))
+    return subprocess.run(
+        [sys.executable, "-m", "ansible", "playbook", "-c", "local", "-i", "hosts.yml", "play.yml"],
+        cwd=directory,
+        env=os.environ | {"ANSIBLE_HOME": str(directory), "LC_ALL": "C.UTF-8"},
+        input="",
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
 @pytest.fixture(scope="module")
 def rendered(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     """Return the settings file and the unit of each host."""
@@ -40,26 +63,13 @@ def rendered(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     play = {
         "hosts": "raftsql",
         "gather_facts": False,
-        "vars_files": [str(ANSIBLE / "vars.yml")],
         "tasks": [
             {"set_fact": {"clone": str(ANSIBLE.parents[1]), "release": "a test"}},
             {"set_fact": files},
             {"copy": {"content": content, "dest": str(directory / "files")}, "run_once": True},
         ],
     }
-    variables = {"ansible_python_interpreter": sys.executable, "ansible_remote_tmp": str(directory)}
-    inventory = {"hosts": HOSTS, "vars": variables}
-    (directory / "play.yml").write_text(yaml.safe_dump([play]))
-    (directory / "hosts.yml").write_text(yaml.safe_dump({"raftsql": inventory}))
-    result = subprocess.run(
-        [sys.executable, "-m", "ansible", "playbook", "-c", "local", "-i", "hosts.yml", "play.yml"],
-        cwd=directory,
-        env=os.environ | {"ANSIBLE_HOME": str(directory), "LC_ALL": "C.UTF-8"},
-        input="",
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    result = run_play(directory, play, HOSTS)
     assert result.returncode == 0, result.stdout + result.stderr
     return yaml.safe_load((directory / "files").read_text())
 
@@ -95,6 +105,94 @@ def test_unit_can_write_to_configured_directories(rendered: dict[str, list[str]]
     assert writable("named") == ['"-/mnt/a"', '"-/var/log/b"']
     assert writable("fd00::1") == ['"-/mnt/my archive"']
     assert writable("10.0.0.1") == writable("monitored") == []
+
+
+def test_example_inventory_leaves_ansible_on_the_distributions_python() -> None:
+    """Before 2.22, Ansible's modules fail on Python 3.15, and the guide allows such versions."""
+    inventory = yaml.safe_load((ANSIBLE / "inventory.example.yml").read_text())
+    variables = inventory["raftsql"]["vars"]
+    assert variables["ansible_python_interpreter"] == "/usr/bin/python3"
+    guide = (ANSIBLE.parents[1] / "docs/operations/deployment.md").read_text()
+    ((target, directory),) = re.findall(r"^ln -s (\S+) (\S+)$", guide, re.MULTILINE)
+    assert variables["raftsql_python"] == f"{directory}/{Path(target).name}"
+
+
+def task_named(words: str, tasks: list[dict[str, Any]]) -> dict[str, Any]:
+    (task,) = (task for task in tasks if words in task["name"])
+    return task
+
+
+def accepted_pythons(directory: Path, check: str, pythons: dict[str, Path]) -> set[str]:
+    """Run a check of the playbook on one host for each Python, and return those that pass it."""
+    play = PREPARE | {"tasks": [task_named(check, PREPARE["tasks"])], "any_errors_fatal": False}
+    hosts = {name: {"raftsql_python": str(path)} for name, path in pythons.items()}
+    result = run_play(directory, play, hosts)
+    failures = dict(re.findall(r"^(\S+) +: ok=.* failed=(\d)", result.stdout, re.MULTILINE))
+    assert set(failures) == set(pythons), result.stdout + result.stderr
+    return {name for name in pythons if failures[name] == "0"}
+
+
+@pytest.mark.e2e
+def test_rejects_python_that_the_service_cannot_use(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("/home/me/python")
+    pythons = {
+        "usable": write_python(tmp_path / "usable", executable="/opt/python"),
+        "missing": tmp_path / "missing",
+        "old": write_python(tmp_path / "old", minor=13, executable="/opt/python"),
+        "home": write_python(tmp_path / "home", executable="/home/me/python"),
+        "root": write_python(tmp_path / "root", executable="/root/python"),
+        "linked": write_python(tmp_path / "linked", executable=str(tmp_path / "link")),
+    }
+    assert accepted_pythons(tmp_path, "the nodes' Python", pythons) == {"usable"}
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_rejects_python_that_only_root_can_run(tmp_path: Path) -> None:
+    pythons = {"public": Path("/bin/true"), "private": write_python(tmp_path / "private")}
+    pythons["private"].chmod(0o700)
+    assert accepted_pythons(tmp_path, "unprivileged user", pythons) == {"public"}
+
+
+def prepare_workstation(directory: Path, ansible_python: Path) -> subprocess.CompletedProcess[str]:
+    """Run the task that creates `directory/cluster`."""
+    task = task_named("Prepare the workstation", PREPARE["tasks"])["block"][0]
+    # Ansible lets nothing override this variable.
+    script = task["ansible.builtin.shell"].replace("ansible_playbook_python", "ansible_python")
+    play = PREPARE | {"tasks": [task | {"ansible.builtin.shell": script}]}
+    variables = {"raftsql_dir": str(directory / "cluster"), "ansible_python": str(ansible_python)}
+    return run_play(directory, play, {"workstation": variables})
+
+
+@pytest.mark.e2e
+def test_replaces_old_workstation_environment_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    new = write_python(tmp_path / "bin/python3.15")
+    old = write_python(tmp_path / "bin/python3", minor=13)
+    venv = tmp_path / "cluster/venv"
+    subprocess.run([old, "-m", "venv", venv], check=True)
+    (venv / "bin/hatchling").touch()
+    (tmp_path / "cluster/environment").write_text("KEY=value")
+
+    assert "changed=1" in prepare_workstation(tmp_path, old).stdout
+    assert (venv / "bin/python").resolve() == new.resolve()
+    assert not (venv / "bin/hatchling").exists()
+    assert (tmp_path / "cluster/environment").read_text() == "KEY=value"
+
+    (venv / "bin/hatchling").touch()
+    assert "ok=1    changed=0" in prepare_workstation(tmp_path, old).stdout
+
+
+@pytest.mark.e2e
+def test_creates_nothing_on_workstation_without_supported_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    old = write_python(tmp_path / "bin/python3.15", minor=13)
+    assert "failed=1" in prepare_workstation(tmp_path, old).stdout
+    assert not (tmp_path / "cluster").exists()
 
 
 @pytest.mark.parametrize(
