@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftsql.engine.queries.reader import ServerCursor
+from raftsql.replica.database import Read
 from raftsql.session.forwarding import Upstream
 
 
@@ -30,7 +31,8 @@ class OpenCursors:
     """A client's cursors by number. Each page of a result gets a new number."""
 
     def __init__(self) -> None:
-        self._cursors: dict[int, tuple[Cursor, int | None]] = {}
+        self._cursors: dict[int, tuple[Cursor, int | None, Read | None]] = {}
+        """Each cursor, with the ID of the Fetch and the read that returned the previous page."""
         self._by_fetch: dict[int, int] = {}
         """The numbers of the cursors, by the ID of the Fetch whose response named them."""
         self._last_number = 0
@@ -41,25 +43,30 @@ class OpenCursors:
 
     def local(self) -> Iterator[tuple[int, ServerCursor]]:
         """Yield the cursors whose rows are on this node, with their numbers."""
-        for number, (cursor, _) in self._cursors.items():
+        for number, (cursor, _, _) in self._cursors.items():
             if isinstance(cursor, ServerCursor):
                 yield number, cursor
 
-    def add(self, cursor: Cursor, fetch: int | None = None) -> int:
+    def add(self, cursor: Cursor, fetch: int | None = None, read: Read | None = None) -> int:
         """Store a cursor and return its number. If the client has disconnected, close the cursor
         and return 0."""
         if self._is_closed:
             cursor.close()
             return 0
         self._last_number += 1
-        self._cursors[self._last_number] = cursor, fetch
+        self._cursors[self._last_number] = cursor, fetch, read
         if fetch is not None:
             self._by_fetch[fetch] = self._last_number
         return self._last_number
 
+    def seconds_of(self, number: int) -> float:
+        """Return the time that a cursor's earlier pages have taken."""
+        _, _, read = self._cursors.get(number, (None, None, None))
+        return read.seconds if read else 0.0
+
     def pop(self, number: int) -> Cursor | None:
         """Remove a cursor without closing it."""
-        cursor, fetch = self._cursors.pop(number, (None, None))
+        cursor, fetch, _ = self._cursors.pop(number, (None, None, None))
         if fetch is not None:
             self._by_fetch.pop(fetch, None)
         return cursor

@@ -69,6 +69,16 @@ def test_later_pages_add_rows_but_no_calls(harness: StreamHarness) -> None:
     assert (row.calls, row.rows) == (1, 3)
 
 
+def test_maximum_includes_all_pages_of_a_result(harness: StreamHarness) -> None:
+    harness.execute("INSERT INTO s VALUES (1), (2), (3)")
+    page = harness.request(harness.run("SELECT a FROM s", page_rows=1))
+    while page.cursor:
+        harness.service.request_metrics.record_completed()  # As a connection does when it responds.
+        page = harness.request(frames.Fetch(harness.next_id(), page.cursor, 1))
+    row = row_of(harness, "SELECT a FROM s")
+    assert row.max_seconds == row.seconds
+
+
 def test_separates_wait_for_write_lock(harness: StreamHarness) -> None:
     harness.execute("INSERT INTO s VALUES (1)", transaction=1, begin=Begin.DEFERRED)
     harness.execute("SELECT a FROM s", transaction=1)
