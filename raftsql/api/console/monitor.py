@@ -57,6 +57,8 @@ class PolledMember:
     before_at: float = -1e9
     latency_ms: float | None = None
     request: asyncio.Task[None] | None = None
+    has_failed: bool = False
+    """Whether a request has ever failed."""
 
     def update(self, status: NodeStatus, seconds: float | None) -> None:
         self.before = self.status
@@ -99,7 +101,12 @@ class StatusPoller:
             elif polled.request is None or polled.request.done():
                 polled.request = spawn(_request_status(polled, self._host.bootstrap.me.dialer))
 
-    async def wait(self, seconds: float) -> None:
+    @property
+    def knows_all(self) -> bool:
+        """Whether each member's first request has ended. Before that, silence means nothing."""
+        return bool(self.members) and all(m.status or m.has_failed for m in self.members.values())
+
+    async def wait(self, seconds: float | None) -> None:
         running = [m.request for m in self.members.values() if m.request and not m.request.done()]
         if running:
             await asyncio.wait(running, timeout=seconds)
@@ -124,6 +131,7 @@ async def _request_status(polled: PolledMember, dialer: Dialer) -> None:
             seconds = loop.time() - started
         status = msgspec.convert(to_dict(response), NodeStatus)
     except TimeoutError, grpc.aio.AioRpcError, msgspec.DecodeError:
+        polled.has_failed = True
         return
     polled.update(status, seconds)
 
@@ -396,8 +404,7 @@ class Monitor:
                     await self._has_listener.wait()
         started = loop.time()
         self._poller.poll()
-        # If no browser is waiting, allow the full timeout to avoid false alerts.
-        await self._poller.wait(SETTLE_SECONDS if self.listeners else STATUS_TIMEOUT_SECONDS)
+        await self._poller.wait(SETTLE_SECONDS if self._poller.knows_all else None)
         self._publish()
         if self.listeners:
             await asyncio.sleep(
@@ -405,8 +412,8 @@ class Monitor:
             )
 
     def _publish(self) -> None:
-        """Send the cluster state to all listeners, unless the poller is disconnected."""
-        if not self._poller.members or self._host.database is None:
+        """Send the cluster state to all listeners, once all members have been polled."""
+        if not self._poller.knows_all or self._host.database is None:
             return
         state = cluster_state(self._host.status(), self._poller.members)
         self._record_alerts(state["alerts"])

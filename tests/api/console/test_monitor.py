@@ -269,6 +269,34 @@ async def test_poller_continues_after_failure(
         assert failures == 1
 
 
+async def test_member_is_not_unreachable_while_its_first_poll_is_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served(tmp_path) as node:
+        console_monitor, published = node.console.monitor, []
+        poller = console_monitor._poller
+        poll = poller.poll
+
+        async def respond_late(member: PolledMember) -> None:
+            await asyncio.sleep(3 * monitor.SETTLE_SECONDS)
+            member.update(status(), 0.4)
+
+        def poll_with_slow_member() -> None:
+            poll()
+            member = poller.members[2] = PolledMember("somewhere")
+            member.request = asyncio.create_task(respond_late(member))
+
+        def state(local: NodeStatus, members: dict[int, PolledMember]) -> dict[str, Any]:
+            published.append(members[2].fresh)
+            return cluster_state(local, members)
+
+        monkeypatch.setattr(poller, "poll", poll_with_slow_member)
+        monkeypatch.setattr(monitor, "cluster_state", state)
+        await (await node.browser()).open("GET", "/api/events")
+        await until(lambda: published)
+        assert published[0]
+
+
 async def test_alert_with_changing_numbers_is_recorded_once(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         console_monitor = node.console.monitor
