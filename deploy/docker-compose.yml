@@ -11,8 +11,8 @@ x-node: &node
     context: ..
     dockerfile: deploy/Dockerfile
   restart: on-failure
-  # A leader keeps serving for up to 60 seconds, until another node can take over.
-  stop_grace_period: 90s
+  # A leader keeps serving for up to ten minutes, until another node can take over.
+  stop_grace_period: 630s
 
 x-settings: &settings
   RAFTSQL_JOIN: n1:4001,n2:4001,n3:4001

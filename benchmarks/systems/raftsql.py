@@ -67,7 +67,7 @@ class Cluster(base.Cluster):
         return [int(path.read_text().split()[0]) / 1e9 for path in paths]
 
     def switch_over(self, leader: int) -> None:
-        AdminClient(parse(url_of(self.ports[leader], user=self.admin))).transfer(0)
+        AdminClient(parse(url_of(self.ports[leader], user=self.admin))).transfer(0, lambda _: None)
 
 
 class LocalCluster(Cluster):

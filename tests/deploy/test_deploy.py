@@ -12,7 +12,9 @@ import pytest
 import yaml
 
 from raftsql.cli import main
+from raftsql.databases.supervisor import STOP_SECONDS
 from raftsql.net.dialer import host_and_port
+from raftsql.replica.database import MAX_HAND_OVER_SECONDS
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql.server.metrics import HISTOGRAM, METRICS
 from raftsql.server.settings import (
@@ -130,6 +132,19 @@ def test_compose_override_gives_every_node_the_password() -> None:
 # systemd.
 
 
+@pytest.mark.parametrize(
+    ("file", "key"),
+    [
+        ("systemd/raftsql.service", "TimeoutStopSec="),
+        ("docker-compose.yml", "stop_grace_period: "),
+        ("helm/raftsql/templates/statefulset.yaml", "terminationGracePeriodSeconds: "),
+    ],
+)
+def test_stop_timeout_outlasts_the_handover(file: str, key: str) -> None:
+    (seconds,) = re.findall(rf"{key}(\d+)", (DEPLOY / file).read_text())
+    assert int(seconds) > MAX_HAND_OVER_SECONDS + STOP_SECONDS
+
+
 def test_unit_supports_notify_and_reload_and_does_not_restart_on_fatal_errors() -> None:
     unit = configparser.ConfigParser(interpolation=None, strict=True)
     unit.optionxform = str  # type: ignore[assignment,method-assign]
@@ -138,7 +153,6 @@ def test_unit_supports_notify_and_reload_and_does_not_restart_on_fatal_errors() 
     assert service["Type"] == "notify"
     assert service["ExecReload"].split()[1:] == ["-HUP", "$MAINPID"]
     assert service["RestartPreventExitStatus"] == f"2 {NEEDS_REPLACEMENT}"
-    assert int(service["TimeoutStopSec"]) > 10
     words = shlex.split(service["ExecStart"])
     assert Path(words[0]).name == "raftsql"
     assert words[1] in main.COMMANDS

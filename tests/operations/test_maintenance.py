@@ -148,6 +148,23 @@ def test_stopping_leader_serves_until_a_successor_can(gated: GatedCluster) -> No
         assert connection.execute("SELECT count(*) FROM t").fetchall() == [(2,)]
 
 
+def test_transfer_says_what_it_waits_for_and_gives_way_to_a_stop(gated: GatedCluster) -> None:
+    leader = gated.leader()
+    slow, other = {1, 2, 3} - {leader}
+    gated.close_gates(Gate.APPLY, slow)
+    with closing(gated.connect()) as connection:
+        connection.execute("CREATE TABLE t(a)")
+    log = gated.directory / "transfer.log"
+    command = launch([*PROGRAM, "transfer", str(slow), "--url", gated.url], log)
+    gated.wait_until(lambda: f"node {slow} is still applying" in log.read_text(), "the reason")
+    assert command.poll() is None
+    gated.node(leader).end_with(signal.SIGTERM)
+    assert gated.processes[leader].wait(30) == 0
+    assert command.wait(30) == 1
+    assert gated.status(other)["role"] == "leader"
+    gated.open_gate(Gate.APPLY, slow)
+
+
 def test_second_signal_stops_waiting_leader(gated: GatedCluster) -> None:
     with closing(gated.connect()) as connection:
         leader = stop_leader_during_replay(gated, connection)

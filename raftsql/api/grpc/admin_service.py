@@ -46,7 +46,7 @@ MAX_MEMBER_SECONDS = 25.0
 RESPONSE_SECONDS = 3.0
 """The time for the leader's response to arrive after a request's own timeout has expired."""
 
-MAX_TRANSFER_SECONDS = MAX_HAND_OVER_SECONDS + 10.0
+MAX_TRANSFER_SECONDS = 1.15 * MAX_HAND_OVER_SECONDS  # A forwarded call gets only 90% of this.
 """Maximum time to find the leader, to wait for a successor, and to transfer leadership."""
 
 MAX_REPAIR_SECONDS = 25.0
@@ -217,7 +217,10 @@ class AdminService(LeaderService):
             return admin_pb2.TransferResponse(leader=target)
         problem = "cannot transfer leadership" + (f" to node {target}" if target else "")
         try:
-            await group.transfer_leadership(target, seconds=MAX_HAND_OVER_SECONDS)
+            # A stopping leader needs any successor, and must not keep waiting for this one.
+            await group.transfer_leadership(
+                target, seconds=MAX_HAND_OVER_SECONDS, give_up=lambda: group.is_stopping
+            )
         except (ProposalDropped, TransferFailed) as error:
             raise CallRejected(f"{problem}: {error}") from error
         return admin_pb2.TransferResponse(leader=group.leader)

@@ -23,8 +23,8 @@ spec:
       {{- include "raftsql.pod" . | nindent 6 }}
       serviceAccountName: {{ quote .Values.serviceAccountName }}
       automountServiceAccountToken: false
-      # On SIGTERM, a leader keeps serving for up to a minute, until another node can take over.
-      terminationGracePeriodSeconds: 90
+      # On SIGTERM, a leader keeps serving for up to ten minutes, until another node can take over.
+      terminationGracePeriodSeconds: 630
       priorityClassName: {{ quote .Values.priorityClassName }}
       topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       {{- if .Values.affinity }}
