@@ -79,7 +79,6 @@ _PARTIAL_INDEXES: Final = (
     " WHERE t.type = 'table' AND i.partial"
 )
 
-_CHECKSUM_ERROR: Final = f"error code={apsw.SQLITE_IOERR_DATA}"
 
 INSPECTION_CACHE_KIB: Final = 16_000
 """The page cache size for the integrity check, which looks up every row in every index. With
@@ -177,7 +176,7 @@ def describe_corruption(error: Exception) -> str:
 
 
 def _open_to_inspect(path: Path, expired: Callable[[], bool] | None) -> apsw.Connection:
-    connection = snapshot.open_immutable(path)
+    connection = snapshot.open_immutable(path, reads_ahead=True)
     _harden(connection)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
     connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_CHECK_INSTRUCTIONS)
@@ -339,9 +338,6 @@ def _page_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     connection.execute(f"PRAGMA cache_size = -{INSPECTION_CACHE_KIB}")
     messages = _integrity_messages(connection)
     for message in messages:
-        if _CHECKSUM_ERROR in message:
-            yield RestoreProblem("file", CHECKSUM_MISMATCH)
-            return
         if message != "ok" and not message.startswith(HARMLESS_INTEGRITY_ERRORS):
             yield RestoreProblem("file", message)
     if any(" missing from index " in message for message in messages):

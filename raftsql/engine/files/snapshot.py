@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 import apsw
 
 from raftsql.engine.errors import DatabaseCorrupted, is_checksum_failure
+from raftsql.engine.files.read_ahead import READ_AHEAD
 from raftsql.engine.functions.registry import add_functions
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
@@ -122,11 +123,16 @@ def detach_wal(path: Path) -> None:
         connection.execute("PRAGMA fullfsync = ON; PRAGMA journal_mode = DELETE")
 
 
-def open_immutable(path: Path) -> apsw.Connection:
-    """Open a file that is not being written to, without creating files beside it."""
-    uri = f"{path.absolute().as_uri()}?immutable=1"
+def open_immutable(path: Path, *, reads_ahead: bool = False) -> apsw.Connection:
+    """Open a file that is not being written to, without creating files beside it.
+
+    Pass `reads_ahead` for an integrity check, whose order of pages defeats the kernel's read-ahead.
+    """
+    # A VFS in Python would report a symbolic link as an error.
+    uri = f"{path.resolve().as_uri()}?immutable=1"
+    vfs = READ_AHEAD.name if reads_ahead else None
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-    return add_functions(apsw.Connection(uri, flags=flags))
+    return add_functions(apsw.Connection(uri, flags=flags, vfs=vfs))
 
 
 # SQLite reads pages beyond the end of a file as zeros and does not verify their checksums, so a
