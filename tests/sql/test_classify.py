@@ -8,6 +8,7 @@ from raftsql.sql.classify import (
     DeterminismMode,
     Rejected,
     StatementKind,
+    StatementRejected,
     classify,
     leading_word,
     line_and_column,
@@ -194,3 +195,9 @@ def test_line_and_column_are_one_based() -> None:
 @pytest.mark.parametrize("blank", ["--\n", "/**/", "; ", "/*;*/ -- /*\n"])
 def test_finds_leading_word_after_many_comments(blank: str) -> None:
     assert leading_word(blank * 2_500 + "delete FROM t") == "DELETE"
+
+
+@pytest.mark.parametrize("text", ["PRAGMA statement_timeout = ?", "PRAGMA statement_timeout(:ms)"])
+def test_rejects_parameter_in_setting_instead_of_ignoring_it(text: str) -> None:
+    with pytest.raises(StatementRejected):
+        classify(tokenize(text))
