@@ -75,3 +75,13 @@ def test_each_test_gets_clean_database(tmp_path: Path) -> None:
     node = int((tmp_path / "temp" / "raftsql0" / "node1" / "lock").read_text())
     with pytest.raises(ProcessLookupError):  # The cluster stops when the pytest session ends.
         os.kill(node, 0)
+
+
+def test_unused_plugin_does_not_load_driver(tmp_path: Path) -> None:
+    (tmp_path / "test_program.py").write_text(
+        "import sys\ndef test(): assert 'raftsql_driver.errors' not in sys.modules\n"
+    )
+    command = [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir", str(tmp_path)]
+    plugin = ["-p", "raftsql_driver.pytest_plugin", "-p", "no:cacheprovider"]
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run([*command, *plugin], check=True, timeout=90, cwd=tmp_path, env=environment)
