@@ -7,17 +7,20 @@ reproduces it. The report also shows the last statement or phase that was starte
 """
 
 import argparse
+import json
 import multiprocessing
 import os
 import sys
 import tempfile
 import time
 import traceback
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
 from raftsql.sql import tree
 from tests.fuzz import cluster, concurrent, permissions, replicas
+from tests.support.overlap import MIN_RUNS, assert_overlap_reached
 
 KINDS: Final = {
     "replicas": replicas.run_round,
@@ -44,18 +47,26 @@ def main() -> int:
         for server in cluster.FORKS:
             server.begin()
     deadline, failed, rounds = time.monotonic() + options.minutes * 60, 0, 0
+    totals: Counter[str] = Counter()
     while rounds < options.rounds and time.monotonic() < deadline:
-        failure = run_round(options.kind, options.seed + rounds)
+        failure = run_round(options.kind, options.seed + rounds, totals)
         if failure:
             failed += 1
             print(f"{options.kind}, seed {options.seed + rounds}: {failure}", flush=True)
         rounds += 1
     print(f"{options.kind}: {rounds} rounds from seed {options.seed}, {failed} failed")
+    if options.kind in ("replicas", "concurrent"):
+        print(", ".join(f"{count} {name}" for name, count in sorted(totals.items())))
+        if rounds >= MIN_RUNS:
+            assert_overlap_reached(totals)
     return int(failed > 0)
 
 
-def run_round(kind: str, seed: int) -> str:
-    """Run one round in a child process. Return the failure report, or "" if it passed."""
+def run_round(kind: str, seed: int, totals: Counter[str]) -> str:
+    """Run one round in a child process. Return the failure report, or "" if it passed.
+
+    Add the round's counts, if it has any, to `totals`.
+    """
     with tempfile.TemporaryDirectory(prefix="fuzz-") as name:
         directory = Path(name)
         context = multiprocessing.get_context("fork")
@@ -66,6 +77,8 @@ def run_round(kind: str, seed: int) -> str:
             process.kill()
             process.join()
         if process.exitcode == 0:
+            if (counts := directory / "counts").exists():
+                totals.update(json.loads(counts.read_text()))
             return ""
         notes = [directory / "last", directory / "traceback"]
         return "\n".join(
@@ -79,6 +92,8 @@ def _child(kind: str, seed: int, directory: Path) -> None:
 
     try:
         summary = KINDS[kind](directory, seed, note)
+        if isinstance(summary, Counter):
+            (directory / "counts").write_text(json.dumps(summary))
         if "FUZZ_VERBOSE" in os.environ:
             print(f"seed {seed}: {summary}", flush=True)
     except replicas.Reproduction as reproduction:

@@ -14,6 +14,7 @@ plain SQLite, unless raftsql rejects the statement with an explanation.
 import tempfile
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -47,8 +48,8 @@ class Reproduction(AssertionError):
         super().__init__("\n".join(["[", *lines, "]", "".join(report)]))
 
 
-def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
-    """Run one round and return a summary. Raise Reproduction if a check fails or a node stops."""
+def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> Counter[str]:
+    """Run one round and return its counts. Raise Reproduction if a check fails or a node stops."""
     steps: list[Step] = []
     workload, schema_version = Workload(Random(seed)), b""
     try:
@@ -65,7 +66,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     except Exception as error:
         note(f"shrinking {len(steps)} steps that fail with {error!r}")
         raise Reproduction(*shrink(steps, error)) from None
-    return ", ".join(f"{count} {name}" for name, count in sorted(comparison.counts.items()))
+    return comparison.counts
 
 
 def run_steps(steps: Sequence[Step]) -> None:

@@ -7,8 +7,9 @@ import pytest
 from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.writes.reservations import RowidReservations
 from tests.fuzz.concurrent import run_round
+from tests.support.overlap import assert_overlap_reached
 
-SEED = 4
+SEED = 3
 
 
 def skip_comparison(patch: pytest.MonkeyPatch) -> None:
@@ -38,7 +39,7 @@ BUGS = {
 
 @pytest.mark.slow
 def test_round_passes(tmp_path: Path) -> None:
-    run_round(tmp_path, SEED, lambda _: None)
+    assert_overlap_reached(run_round(tmp_path, SEED, lambda _: None))
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from tests.fuzz.steps import (
     Toggle,
 )
 from tests.support.marks import nightly
+from tests.support.overlap import assert_overlap_reached
 
 CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
 
@@ -30,7 +31,7 @@ CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *nightly(2)])
 def test_round_passes(tmp_path: Path, seed: int) -> None:
-    run_round(tmp_path, seed, lambda _: None)
+    assert_overlap_reached(run_round(tmp_path, seed, lambda _: None))
 
 
 @pytest.mark.parametrize("end", ["; -- comment", ";\f", ";\ufeff", "; \v"])

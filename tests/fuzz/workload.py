@@ -59,6 +59,8 @@ class Workload:
         self._noise = rng.choice([0, 0.05, 0.3])
         """The probability that a statement gets comments, semicolons or a syntax error."""
         self._factors: dict[str, float] = {}
+        if rng.random() < 0.5:  # Short transactions follow each other, and overlap the commits.
+            self._factors = {"begin": 10, "commit": 5, "repeat": 3, "event": 0.4}
 
     def next_step(self, *, in_transaction: bool) -> Step:
         rng = self._rng

@@ -30,6 +30,10 @@ ABANDONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "interrupted")
 """The error that a `Check` returns if the client has stopped waiting. Unlike other errors, this
 error is not stored in the Raft log, so a retry executes the write again."""
 
+POSTPONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "postponed")
+"""The error that a `Check` returns if a statement takes too long to overlap earlier commits. The
+client never sees it, and any other error from the `Check` replaces it."""
+
 OUT_OF_MEMORY: Final = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
 
 PROGRESS_STEPS: Final = 1_000
@@ -72,8 +76,10 @@ class Interrupter:
     def _has_failed(self) -> bool:
         if self.check is None:
             return False
-        if self.error is None and (error := ABANDONED if self.is_shutting_down else self.check()):
-            self.error = error
+        if self.error is None or self.error is POSTPONED:
+            error = ABANDONED if self.is_shutting_down else self.check()
+            if error is not None:
+                self.error = error
         return self.error is not None
 
     def poll(self, connection: apsw.Connection) -> None:

@@ -15,7 +15,8 @@ If the lock is free and the request can run inline, it runs at once, and the sta
 
 Each request first tries the inline path, on the event loop. After a `NeedsWriterThread`, the
 request runs on the slow path, in the writer thread. The states OPENING, EXECUTING and COMMITTING
-last until that thread is done.
+last until that thread is done. A request that may not overlap the pending commits, or that the
+thread has postponed, waits for them in AWAITING_APPLY (see `engine/writes/uncommitted.py`).
 
 A WAITING transaction whose client doesn't answer a ping is UNRESPONSIVE: it leaves the lock's
 queue, and joins it again when the client answers (see `scheduler.py`).
@@ -35,7 +36,7 @@ from msgspec.structs import replace
 
 from raftsql.engine.errors import NeedsWriterThread
 from raftsql.engine.queries.reader import RowPage
-from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
+from raftsql.engine.statements.interrupt import ABANDONED, POSTPONED, DiskCheck
 from raftsql.engine.transactions.concurrent import (
     ConcurrencyStats,
     ConcurrentTransaction,
@@ -161,6 +162,8 @@ class TransactionRequest(Struct, eq=False):
     """The reason why the request takes the slow path, or None if it may take the inline path."""
     started_ms: int = 0
     """The time on the replica's clock at which the request began to execute, or 0."""
+    is_postponed: bool = False
+    """Whether the request was undone, because it took too long to overlap the pending commits."""
     pinged_ms: int | None = None
     """The time of a ping that the client has not answered, or None."""
 
@@ -617,7 +620,8 @@ class ScheduledTransaction:
         try:
             self._run_inline(request, begin_inline, self._opened)
         except NeedsWriterThread:
-            job = partial(self._begin_after_reads, view, entries, request, clock_ms)
+            overlaps = bool(self._commits)
+            job = partial(self._begin_after_reads, view, entries, request, clock_ms, overlaps)
             self._submit(TransactionState.OPENING, job, self._opened)
 
     def _begin(self) -> OrdinaryTransaction:
@@ -635,14 +639,18 @@ class ScheduledTransaction:
         entries: Sequence[Entry] | None,
         request: TransactionRequest,
         clock_ms: int,
+        overlaps: bool,
     ) -> OrdinaryTransaction | Failed:
         """Begin the transaction, and repeat its reads under the limits of its first write."""
         opened = self._begin()
         check = self._check_for(request)
+        check.can_postpone = lambda: overlaps
         changed = opened.find_changed_read(
             view.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
         )
-        if interrupted := check():
+        if (interrupted := check()) is POSTPONED:
+            return POSTPONED
+        if interrupted:
             opened.roll_back()
             return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
         return opened if changed is None else conflict(changed.sql)
@@ -650,23 +658,42 @@ class ScheduledTransaction:
     def _opened(self, outcome: OrdinaryTransaction | Failed) -> None:
         if isinstance(outcome, Failed):
             self._executed(outcome)
-        self._finish_reading()
+        if outcome is not POSTPONED:
+            self._finish_reading()
 
     # Executing requests.
 
     def _start(self, request: TransactionRequest) -> None:
         assert self._engine_transaction is not None, "the transaction must hold the write lock"
+        if request.is_postponed and self._commits:
+            self._await_apply()
+            return
+        if self._view is not None:  # The validation of the earlier reads was postponed.
+            self._begin_ordinary()
+            return
         if not request.statements and not self._releases_lock:
             # The request only asks for the write lock, which the transaction already keeps.
             self._executed(Done(0, 0))
             return
         if self._start_inline(request):
             return
-        if self._commits:
+        overlaps = bool(self._commits)
+        if overlaps and not self._may_overlap(request):
             self._await_apply()
             return
-        job = partial(self._execute, self._engine_transaction, request, self._clock_for(request))
+        clock_ms = self._clock_for(request)
+        job = partial(self._execute, self._engine_transaction, request, clock_ms, overlaps=overlaps)
         self._submit(TransactionState.EXECUTING, job, self._executed)
+
+    def _may_overlap(self, request: TransactionRequest) -> bool:
+        """Return whether the writer thread may run a request on top of the pending commits.
+
+        A script or an `executemany` may be long, and a trial would roll the commits back.
+        """
+        match self._engine_transaction, request.statements, request.settings:
+            case OrdinaryTransaction() as opened, [Statement() as statement], None:
+                return self._commits.allows_overlap and opened.may_overlap(statement)
+        return False
 
     def _start_inline(self, request: TransactionRequest) -> bool:
         """Try to run the first request on the inline path, and return whether that succeeded."""
@@ -729,9 +756,12 @@ class ScheduledTransaction:
         return check
 
     def _execute(
-        self, opened: EngineTransaction, request: TransactionRequest, clock_ms: int
+        self, opened: EngineTransaction, request: TransactionRequest, clock_ms: int, overlaps: bool
     ) -> Done | Failed:
+        machine = self._io.machine
         check = self._check_for(request)
+        # The request may begin with a replay, during which an interrupt aborts the transaction.
+        check.can_postpone = lambda: overlaps and machine.uncommitted.is_open
         seed = self._io.seed
         statements = request.statements
         settings = self.settings if request.settings is None else request.settings
@@ -740,6 +770,8 @@ class ScheduledTransaction:
         result: Done | Failed = Done(0, 0)
         if len(statements) == 1:
             result = opened.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
+            if plan := machine.statements.compiler.cache.get(statements[0].sql):
+                plan.was_slow = check.is_slow
         elif statements:
             result = execute_script(opened, statements, clock_ms, seed, check)
         is_slow = self._io.now_ms() - request.started_ms > MAX_REDONE_REQUEST_MS
@@ -748,6 +780,9 @@ class ScheduledTransaction:
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):
             self.end(ErrorCode.SERIALIZATION, result.message)
+            return
+        if result is POSTPONED:
+            self._requests[0].is_postponed = True
             return
         request = self._requests.popleft()
         self.has_responded = True
@@ -873,13 +908,13 @@ class ScheduledTransaction:
         return not self._view_reads and now_ms - self._touched_ms > timeout_ms
 
     def expire(self, now_ms: int) -> None:
-        """Enforce the deadlines of a transaction that waits for the write lock."""
+        """Enforce the deadlines of a transaction that waits for the lock or for pending commits."""
         request = next((queued for queued in self._requests if is_abandoned(queued, now_ms)), None)
         if request is not None:
             self._requests.remove(request)
-            self._abandon(request, self._lock.describe_wait(now_ms))
+            self._abandon(request, self._lock.describe_wait(now_ms, self))
         elif self._commit is not None and is_abandoned(self._commit, now_ms):
-            self._abandon_commit(self._commit, self._lock.describe_wait(now_ms))
+            self._abandon_commit(self._commit, self._lock.describe_wait(now_ms, self))
         elif self._requests:
             self._check_ping(self._requests[0].pinged_ms, now_ms)
 

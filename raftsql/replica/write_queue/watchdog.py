@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftsql.engine.statements.interrupt import ABANDONED, Interrupter
+from raftsql.engine.statements.interrupt import ABANDONED, POSTPONED, Interrupter
 from raftsql.replica.requests import CommandReply, StatementCheck, out_of_time
 from raftsql.sql.commands import encode
 from raftsql_common.stored_types import Failed
@@ -61,7 +61,7 @@ class Watchdog:
         self._running_ms += self._interval_ms
         if 0 <= self._running_ms - NOTICE_MS < self._interval_ms:
             statement.request.reply.executing()
-        if error is None:
+        if error is None or error is POSTPONED:  # The statement is within its client's limits.
             return False
         self._overdue_ms += self._interval_ms
         is_stuck = self._overdue_ms >= GRACE_MS

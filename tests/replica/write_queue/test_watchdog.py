@@ -9,8 +9,8 @@ import apsw
 import pytest
 
 from raftsql.engine.statements.compiler import Compiler
-from raftsql.engine.statements.interrupt import Interrupter, no_limit
-from raftsql.replica.requests import StatementCheck, Write
+from raftsql.engine.statements.interrupt import POSTPONED, Interrupter, no_limit
+from raftsql.replica.requests import MAX_OVERLAP_MS, StatementCheck, Write
 from raftsql.replica.write_queue.watchdog import GRACE_MS, NOTICE_MS, Watchdog
 from raftsql.sql.commands import CommandKind
 from raftsql_common.stored_types import ErrorCode
@@ -40,6 +40,20 @@ def test_slow_statement_gets_one_notice_and_continues() -> None:
     assert not reply.method_calls
     assert not is_stuck_within(10 * GRACE_MS, watchdog, interrupter)
     reply.executing.assert_called_once()
+
+
+def test_postponed_statement_may_finish_a_long_step_unless_it_is_cancelled() -> None:
+    watchdog, interrupter = Watchdog(INTERVAL_MS), Interrupter()
+    write, reply = start(interrupter)
+    check = interrupter.check
+    assert isinstance(check, StatementCheck)
+    check.can_postpone = lambda: True
+    check.extend(-2 * MAX_OVERLAP_MS)
+    assert not is_stuck_within(10 * GRACE_MS, watchdog, interrupter)
+    assert interrupter.error is POSTPONED
+    write.cancelled = True
+    assert is_stuck_within(GRACE_MS, watchdog, interrupter)
+    assert [call.args[0] for call in reply.rejected.call_args_list] == [ErrorCode.CANCELLED]
 
 
 def test_each_statement_gets_a_full_grace_period() -> None:
