@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 
 from tests.serial_oracle.simulation import TRANSACTIONS, simulate
+from tests.support.overlap import MIN_RUNS, assert_overlap_reached
 
 COMMAND = "python -m tests.serial_oracle"
 
@@ -30,6 +31,8 @@ def main() -> int:
         totals.update(counts, anomalies=len(anomalies))
     for name, number in sorted(totals.items()):
         print(f"{number:7} {name}")
+    if arguments.seeds >= MIN_RUNS:
+        assert_overlap_reached(totals)
     return 1 if totals["anomalies"] else 0
 
 

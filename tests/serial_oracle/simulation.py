@@ -23,6 +23,7 @@ from tests.driver.transactions.virtual_cluster import STEP_MS, Moment, World, vi
 from tests.serial_oracle.checker import Anomaly, find_anomalies
 from tests.serial_oracle.history import Transaction
 from tests.serial_oracle.workload import SCHEMA, RandomTransaction, add_functions, choose
+from tests.support.overlap import random_stalls
 
 CLIENTS = 4
 TRANSACTIONS = 100
@@ -42,11 +43,11 @@ def simulate(seed: int) -> Report:
     log = logging.getLogger("raftsql.transactions")
     with TemporaryDirectory() as directory, virtual_cluster(Path(directory), world):
         world.connect(autocommit=True).executescript(SCHEMA)
-        with patch.object(log, "info", world.count_replay):
+        with patch.object(log, "info", world.count_replay), random_stalls(seed) as overlap:
             world.run_clients()
         world.reset()
         anomalies = list(find_anomalies(world.history, world.connect(autocommit=True)))
-    return Report(anomalies, world.counts)
+    return Report(anomalies, world.counts + overlap)
 
 
 class Simulation(World):

@@ -19,6 +19,7 @@ from tests.simulator.replicas.injected_bugs import (
 from tests.simulator.replicas.simulation import Scenario, simulate
 from tests.simulator.replicas.slow_followers import Comeback
 from tests.support.marks import sample
+from tests.support.overlap import assert_overlap_reached
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
@@ -72,6 +73,7 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     assert {each for outcome in outcomes for each in outcome.mixed_commits} == {*Purpose} - {
         Purpose.VACUUM
     }
+    assert_overlap_reached(sum((outcome.overlap for outcome in outcomes), Counter[str]()))
     assert sum(outcome.vacuums for outcome in outcomes) > 5
     maintenance = {ending for outcome in outcomes for ending in outcome.maintenance}
     assert maintenance >= {"handover", "vacuum"}

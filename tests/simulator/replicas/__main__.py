@@ -11,6 +11,7 @@ from multiprocessing import get_context
 
 from tests.simulator.replicas.injected_bugs import BUGS, DEFAULT_SEED, KNOWN_SEEDS, find_bug
 from tests.simulator.replicas.simulation import simulate
+from tests.support.overlap import MIN_RUNS, assert_overlap_reached
 
 
 def main() -> int:
@@ -41,6 +42,7 @@ def main() -> int:
     concurrent_commits: Counter[str] = Counter()
     maintenance: Counter[str] = Counter()
     comebacks: Counter[str] = Counter()
+    overlap: Counter[str] = Counter()
     run = partial(simulate, trace=options.verbose and single_seed, **modes)
     for outcome in parallel_map(run, seeds, 1 if single_seed else options.jobs):
         concurrent_commits += outcome.concurrent_commits
@@ -50,6 +52,7 @@ def main() -> int:
         throttled += outcome.throttled
         comebacks[str(outcome.comeback)] += 1
         maintenance += outcome.maintenance
+        overlap += outcome.overlap
         mixed_commits += outcome.mixed_commits.total()
         if outcome.failure is not None:
             failed += 1
@@ -65,6 +68,9 @@ def main() -> int:
     print(f"COMMITs of concurrent transactions: {endings or 'none'}")
     print(f"Commits that were pending with the other kind of writer: {mixed_commits}")
     print(f"Maintenance: {dict(maintenance)}")
+    print(f"Work on top of pending commits: {dict(overlap)}")
+    if len(seeds) >= MIN_RUNS:
+        assert_overlap_reached(overlap)
     if options.slow:
         print(f"Seeds in which flow control delayed the steady load: {throttled}")
         print(f"Followers that left under that load: {dict(comebacks)}")

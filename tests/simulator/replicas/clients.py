@@ -190,7 +190,9 @@ class Client:
         while self.sim.workload_running:
             yield rng.randrange(1, self.sim.think_us)
             while self.sim.workload_running and self._is_burst():
-                yield from rng.choice([self._increment, self._increment_in_transaction])()
+                yield from rng.choice(
+                    [self._increment, self._increment_in_transaction, self._increment_in_thread]
+                )()
                 yield rng.randrange(1, MS)
             kind = rng.choices(
                 [
@@ -205,8 +207,9 @@ class Client:
                     self._random_transaction,
                     self._order,
                     self._order_in_transaction,
+                    self._increment_in_thread,
                 ],
-                [4, 3, 2, 5, 2, 3, 1, 2, 2, 1, 3],
+                [4, 3, 2, 5, 2, 3, 1, 2, 2, 1, 3, 2],
             )[0]
             yield from kind()
 
@@ -485,6 +488,21 @@ class Client:
         if committed:
             self.sim.oracle.record_increment(key, self.sim.timeline.now)
 
+    def _increment_in_thread(self) -> Script:
+        """Increment a counter in steps that need the writer thread, and must each run once."""
+        key = self._key()
+
+        def work(transaction: Transaction) -> Generator[Any, Response, bool]:
+            for amount in 3, -2:
+                sql = "UPDATE counts SET v = v + ? WHERE k LIKE ?"
+                if (yield from transaction.execute(sql, amount, key)) is None:
+                    return False
+            self.sim.oracle.invoked[key] += 1
+            return True
+
+        if (yield from self._transact(work, mode=LockMode.IMMEDIATE)):
+            self.sim.oracle.record_increment(key, self.sim.timeline.now)
+
     def _order_in_transaction(self) -> Script:
         """Insert an order, and order lines that refer to the order's generated rowid.
 
@@ -536,12 +554,15 @@ class Client:
         yield from self._transact(work, random_sql.settings(rng))
 
     def _transact(
-        self, work: Callable[[Transaction], Any], settings: Settings = Settings.FOREIGN_KEYS
+        self,
+        work: Callable[[Transaction], Any],
+        settings: Settings = Settings.FOREIGN_KEYS,
+        mode: LockMode | None = None,
     ) -> Generator[Any, Response, bool]:
         process = self.sim.leader()
         if process is None:
             return False
-        transaction = Transaction(self, process, settings, self.sim.rng.choice(MODES))
+        transaction = Transaction(self, process, settings, mode or self.sim.rng.choice(MODES))
         succeeded = yield from work(transaction)
         if not succeeded or self.sim.rng.random() < 0.1:
             yield from transaction.rollback()

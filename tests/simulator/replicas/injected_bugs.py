@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from raftsql.engine import apply
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Diverged
+from raftsql.engine.statements.interrupt import POSTPONED, Check
 from raftsql.engine.transactions import concurrent
 from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import OrdinaryTransaction
@@ -73,6 +74,19 @@ def _skips_comparing_with(kind: type) -> Callable[..., Any]:
 
 
 _repeat_all = ConcurrentTransaction._repeat_all
+
+
+def _keeps_postponed(
+    self: OrdinaryTransaction, *arguments: Any, check: Check, **options: Any
+) -> Any:
+    def never_postpones() -> Failed | None:
+        return None if (failed := check()) is POSTPONED else failed
+
+    result = _execute(self, *arguments, check=never_postpones, **options)
+    return POSTPONED if check() is POSTPONED else result
+
+
+_execute = OrdinaryTransaction.execute
 
 
 def _ignores_reservations(self: RowidReservations, statement: Any, user: int) -> Any:
@@ -272,6 +286,7 @@ BUGS: dict[str, Patch] = {
     "a transaction writes on the inline path without validating its reads": (
         OrdinaryTransaction, "find_changed_read_inline", _compares_nothing,
     ),
+    "a postponed statement is not undone": (OrdinaryTransaction, "execute", _keeps_postponed),
     "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
     "a retried write is applied again": (WriteSessions, "lookup", _finds_no_session_result),
     "autocommit writes bypass an open transaction": (
@@ -334,19 +349,20 @@ KNOWN_SEEDS: dict[str, int] = {
     "a retried write is applied again": 5,
     "a write with an unknown outcome is reported as failed": 6,
     "a COMMIT is acknowledged before a majority has it": 7,
-    "a new leader executes before it has applied its log": 29,
+    "a new leader executes before it has applied its log": 9,
+    "a stale read reports the wrong age": 6,
     "a write is acknowledged before it is committed": 1,
     "a deposed leader does not roll back": 6,
     "the chunks of a deposed leader are applied": 7,
-    "a stuck node copies from a minority": 3,
-    "a node that copied an entry counts toward the majority": 9,
+    "a stuck node copies from a minority": 6,
+    "a node that copied an entry counts toward the majority": 6,
     "a snapshot from the leader overwrites a stuck node": 7,
     "there is no flow control": 5,
     "flow control follows the slowest follower": 2,
     "there is no flow control while no failover is possible": 5,
-    "flow control leaves no room to catch up": 1,
+    "flow control leaves no room to catch up": 3,
     "a read is served before its read index is applied": 7,
-    "a transaction's reads are not validated against a batch in flight": 1,
+    "a transaction's reads are not validated against a batch in flight": 7,
     "the stored position advances over staged chunks": 1,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first.
