@@ -148,8 +148,10 @@ class SlowFollowers:
         """Stop half of the followers, but not the best one, and then bring them back."""
         sim = self._sim
         sim.compaction_probability = 0.0  # A snapshot would spare them their backlog.
-        sim.snapshot_us = SNAPSHOT_MS * MS
         followers = [process for process in sim.processes.values() if not process.leads]
+        # The simulator compacts to the last few entries, so even a spare may need a snapshot now.
+        self._continue_until(self._has_no_gaps, STEADY_MS, "a follower needs a snapshot")
+        sim.snapshot_us = SNAPSHOT_MS * MS
         followers.sort(key=lambda process: (self._backlog_ms(process), self._mean_us[process.id]))
         best, *others = followers
         member, *absent = self._rng.sample(others, len(followers) // 2)
@@ -172,6 +174,10 @@ class SlowFollowers:
             self._mean_us[member.id] = best_us
             self._wait_until_caught_up(member, missed)
         sim.snapshot_us = 0
+
+    def _has_no_gaps(self) -> bool:
+        logs = [process.node.log for process in self._sim.processes.values() if process.node]
+        return min(log.stored for log in logs) >= max(log.base.index for log in logs)
 
     def _replace(self, lost: Process) -> Process:
         sim, node = self._sim, self._new_node
