@@ -91,6 +91,8 @@ class ChildReport(Struct, tag="Report", frozen=True):
     passwords_to_reencrypt: int = 0
     is_copying: bool = False
     """Whether the child is fetching a snapshot, or is catching up with a leader to get its vote."""
+    is_behind: bool = False
+    """Whether the child knows a leader, and is still applying earlier writes."""
     progress: str = "starting"
     """The latest step of preparing a clone, or of sending the database to other nodes."""
 
