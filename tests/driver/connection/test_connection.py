@@ -805,3 +805,17 @@ def test_connection_reports_lost_transaction(three: FakeServer) -> None:
     connection.rollback()
     assert not connection.transaction_lost
     connection.close()
+
+
+def test_lastrowid_is_not_that_of_another_thread(
+    table: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def record_and_switch(*arguments: Any) -> None:
+        record(*arguments)
+        monkeypatch.undo()
+        table.execute("INSERT INTO t VALUES(2, 'the other thread')")
+
+    table.autocommit = True
+    record = table._state.record
+    monkeypatch.setattr(table._state, "record", record_and_switch)
+    assert table.execute("INSERT INTO t VALUES(1, 'this thread')").lastrowid == 1
