@@ -217,6 +217,12 @@ class TransactionClient:
         self._may_be_failover = may_be_failover
         return error
 
+    def give_up(self, reason: str) -> None:
+        """Make the transaction unusable, and rule out a replay."""
+        self.transcript.discard(reason)
+        if self.lost is None:
+            self.lose(TransactionLost(reason))
+
     def _lose_request(self, outcome: Lost | ErrorResponse) -> Error:
         """Lose the transaction because a request got no result, and return the error."""
         if isinstance(outcome, Lost):
@@ -258,6 +264,8 @@ class TransactionClient:
 
     def finish(self, request: Request, outcome: Any) -> Steps[StatementResult]:
         """Return a statement's result. After a leader change, replay the transaction first."""
+        if self.lost is not None and type(outcome) is not Page:  # It was discarded meanwhile.
+            self._check_usable()
         replays = None
         while True:
             try:

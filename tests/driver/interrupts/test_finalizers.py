@@ -92,15 +92,6 @@ def test_closed_generator_waits_for_neither_pool_nor_node(
         pool.putconn(pool.getconn())
 
 
-def test_closed_generator_rolls_back_only_its_savepoint(server: FakeServer) -> None:
-    with closing(connect(server.url)) as connection, connection.transaction():
-        connection.execute(INSERT, ["outer"])
-        generator = write_in_generator(connection.transaction(), connection)
-        next(generator)
-        generator.close()
-    assert take_rows(server) == ["outer"]
-
-
 def test_collected_generator_loses_transaction_instead_of_waiting(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,14 +1,19 @@
 """The exit guard aborts only its own block."""
 
+import gc
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
 from raftsql_driver import errors
+from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, connect
+from raftsql_driver.connection.guard import _Guard
 from tests.driver.fake import FakeServer
 from tests.driver.interrupts.rows import INSERT, take_rows
 
@@ -25,6 +30,22 @@ def check_dropping_is_harmless(server: FakeServer, connection: Connection, kept:
         kept.clear()
         connection.execute(INSERT, ["b"])
     assert take_rows(server) == ["a", "b"]
+
+
+def test_exit_of_with_statement_is_watched(server: FakeServer, shared: Connection) -> None:
+    """This fails if Python stops using LOAD_SPECIAL to look up `__exit__`."""
+    with shared:
+        (block,) = shared._transactions.blocks
+        (guard,) = [each for each in gc.get_referrers(block) if isinstance(each, _Guard)]
+        assert guard.watch is not None
+
+
+@pytest.mark.parametrize("mock", [AsyncMock, partial(create_autospec, instance=True)])
+async def test_mock_works_in_async_with(mock: Any) -> None:
+    connection = mock(spec=AsyncConnection)
+    async with connection:
+        pass
+    connection.__aexit__.assert_awaited_once()
 
 
 def test_stored_exit_is_not_watched(server: FakeServer, shared: Connection) -> None:

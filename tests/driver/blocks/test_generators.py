@@ -1,0 +1,312 @@
+"""A block in a half-read generator ends only its own transaction."""
+
+import asyncio
+import gc
+import threading
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from typing import Any
+
+import pytest
+
+from raftsql_driver.connection.aio import AsyncConnection
+from raftsql_driver.connection.blocking import Connection
+from raftsql_driver.errors import TransactionLost
+from raftsql_driver.pool import ConnectionPool
+from raftsql_driver.redirect import connection as redirected
+from tests.driver.fake import FakeServer
+from tests.driver.interrupts.rows import INSERT, take_rows
+from tests.support.interrupts import Failure
+
+
+def itself(connection: Any) -> Any:
+    return connection
+
+
+def transaction(connection: Any) -> Any:
+    return connection.transaction()
+
+
+BLOCKS = pytest.mark.parametrize("block", [transaction, itself])
+
+
+@pytest.fixture(autouse=True)
+def table(server: FakeServer) -> None:
+    server.query("CREATE TABLE t(a)")
+
+
+def started(connection: Any, block: Any = transaction, *, writes: bool = False) -> Generator[None]:
+    def generate() -> Generator[None]:
+        with block(connection):
+            connection.execute(*((INSERT, ["generator"]) if writes else ("SELECT 1",)))
+            yield
+
+    next(generator := generate())
+    return generator
+
+
+async def async_rows(connection: AsyncConnection, block: Any = transaction) -> AsyncIterator[Any]:
+    async with block(connection):
+        async for row in await connection.execute("SELECT 1"):
+            yield row
+
+
+def in_thread(call: Callable[[], Any]) -> None:
+    (thread := threading.Thread(target=call)).start()
+    thread.join()
+
+
+def is_lost() -> Any:
+    return pytest.raises(TransactionLost, match="abandoned generator")
+
+
+@BLOCKS
+@pytest.mark.parametrize("outer", [transaction, itself])
+def test_break_from_nested_reader_keeps_writes_of_caller(
+    server: FakeServer, connection: Connection, block: Any, outer: Any
+) -> None:
+    with outer(connection):
+        connection.execute(INSERT, [1])
+        generator = started(connection, block)
+        connection.execute(INSERT, [2])
+        generator.close()
+        connection.execute(INSERT, [3])
+    assert take_rows(server) == [1, 2, 3]
+
+
+@BLOCKS
+async def test_async_break_from_nested_reader_keeps_writes_of_caller(
+    server: FakeServer, aconnection: AsyncConnection, block: Any
+) -> None:
+    async with aconnection.transaction():
+        await aconnection.execute(INSERT, [1])
+        async for _ in async_rows(aconnection, block):
+            break
+        await aconnection.execute(INSERT, [2])
+        await aconnection.execute(INSERT, [3])
+    assert await asyncio.to_thread(take_rows, server) == [1, 2, 3]
+
+
+async def test_write_in_flight_fails_with_transaction_of_generator(
+    server: FakeServer, aconnection: AsyncConnection
+) -> None:
+    await aconnection.set_autocommit(True)
+    server.faults.slow_s = 0.01
+    generator = async_rows(aconnection)
+    await anext(generator)
+    await aconnection.execute(INSERT, [1])
+    del generator
+    with is_lost():
+        await aconnection.execute(INSERT, [2])
+    await aconnection.execute(INSERT, [3])
+    assert await asyncio.to_thread(take_rows, server) == [3]
+
+
+@BLOCKS
+def test_break_from_nested_writer_loses_transaction(
+    server: FakeServer, connection: Connection, block: Any
+) -> None:
+    with is_lost(), connection.transaction():
+        connection.execute(INSERT, ["outer"])
+        started(connection, block, writes=True).close()
+    assert not connection.in_transaction
+    assert take_rows(server) == []
+
+
+@BLOCKS
+@pytest.mark.parametrize("writes", [False, True])
+def test_generator_ends_its_transaction_from_another_thread(
+    server: FakeServer, connection: Connection, block: Any, writes: bool
+) -> None:
+    connection.autocommit = False
+    in_thread(started(connection, block, writes=writes).close)
+    with connection.transaction():
+        connection.execute(INSERT, ["later"])
+    assert not connection.in_transaction
+    assert take_rows(server) == ["later"]
+
+
+@pytest.mark.parametrize("block", [transaction, itself, Connection.pipeline])
+def test_generator_leaves_next_borrower_alone(server: FakeServer, block: Any) -> None:
+    with ConnectionPool(server.url, max_size=1) as pool:
+        with pool.connection() as first:
+            generator = started(first, block)
+        with pool.connection() as second:
+            assert second is not first
+            second.execute(INSERT, [-100])
+            generator.close()
+            second.execute(INSERT, [100])
+    assert take_rows(server) == [-100, 100]
+
+
+@BLOCKS
+def test_generator_leaves_later_transaction_alone(
+    server: FakeServer, connection: Connection, block: Any
+) -> None:
+    generator = started(connection, block, writes=True)
+    connection.rollback()
+    connection.execute(INSERT, [1])
+    generator.close()
+    connection.execute(INSERT, [2])
+    connection.commit()
+    assert take_rows(server) == [1, 2]
+
+
+def test_everything_inside_discarded_transaction_fails(
+    server: FakeServer, connection: Connection
+) -> None:
+    connection.autocommit = True
+    generator = started(connection)
+    with is_lost(), connection.transaction():
+        connection.execute(INSERT, [1])
+        generator.close()
+        for _ in range(2):
+            with is_lost():
+                connection.execute(INSERT, [2])
+            with is_lost(), connection.transaction():
+                pytest.fail("the block has begun")
+    with connection.transaction():
+        connection.execute(INSERT, [3])
+    assert take_rows(server) == [3]
+
+
+def test_block_fails_if_error_of_generator_has_undone_its_write(
+    server: FakeServer, connection: Connection
+) -> None:
+    with is_lost(), connection:
+        generator = started(connection)
+        connection.execute(INSERT, [1])
+        with pytest.raises(Failure):
+            generator.throw(Failure())
+    assert take_rows(server) == []
+
+
+def test_commit_reports_writes_that_were_lost_with_generator(
+    server: FakeServer, connection: Connection
+) -> None:
+    generator = started(connection)
+    connection.execute(INSERT, [1])
+    generator.close()
+    with is_lost():
+        connection.commit()
+    connection.rollback()
+    assert take_rows(server) == []
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_block_takes_over_from_reader_that_finishes_inside_it(
+    server: FakeServer, connection: Connection, fails: bool
+) -> None:
+    generator = started(connection)
+    with suppress(Failure), connection.transaction():
+        connection.execute(INSERT, [1])
+        list(generator)
+        connection.execute(INSERT, [2])
+        if fails:
+            raise Failure
+    assert take_rows(server) == ([] if fails else [1, 2])
+
+
+def test_closed_pipeline_reports_queued_write(server: FakeServer, connection: Connection) -> None:
+    connection.autocommit = True
+    generator = started(connection, Connection.pipeline)
+    connection.execute(INSERT, [1])
+    in_thread(generator.close)
+    with is_lost():
+        connection.execute(INSERT, [2])
+    connection.execute(INSERT, [3])
+    assert take_rows(server) == [3]
+
+
+@BLOCKS
+def test_write_in_closed_exit_stack_is_never_committed(
+    server: FakeServer, connection: Connection, block: Any
+) -> None:
+    def stacked(connection: Connection) -> ExitStack:
+        (stack := ExitStack()).enter_context(block(connection))
+        return stack
+
+    with is_lost(), connection:
+        started(connection, stacked, writes=True).close()
+    with connection:
+        connection.execute(INSERT, ["next"])
+    assert take_rows(server) == ["next"]
+
+
+def test_with_connection_commits_inside_that_of_fixture(
+    server: FakeServer, connection: Connection
+) -> None:
+    generator = started(connection, itself, writes=True)
+    with connection:
+        connection.execute(INSERT, ["test"])
+    list(generator)
+    assert take_rows(server) == ["generator", "test"]
+
+
+def test_body_of_context_manager_belongs_to_its_block(
+    server: FakeServer, connection: Connection
+) -> None:
+    with connection.transaction():
+        connection.execute(INSERT, ["outer"])
+
+        @contextmanager
+        def savepoint() -> Generator[None]:
+            with connection.transaction():
+                yield
+
+        with suppress(Failure), savepoint():
+            connection.execute(INSERT, ["failed"])
+            raise Failure
+    assert take_rows(server) == ["outer"]
+
+
+def test_collector_in_another_thread_does_not_lose_transaction(
+    server: FakeServer, connection: Connection
+) -> None:
+    class Garbage:
+        def __del__(self) -> None:
+            generator.close()
+
+    with connection.transaction():
+        connection.execute(INSERT, ["outer"])
+        generator = started(connection)
+        cycle: list[Any] = [Garbage()]
+        cycle.append(cycle)
+        del cycle
+        in_thread(gc.collect)
+    assert take_rows(server) == ["outer"]
+
+
+def test_redirect_begins_no_transaction_after_own_commit(server: FakeServer) -> None:
+    target = redirected.RedirectTarget(server.url)
+    with closing(redirected.connect(target, "app.db", autocommit=False)) as connection:
+        generator = started(connection, itself)
+        connection.execute("COMMIT")
+        generator.close()
+        assert not connection.in_transaction
+
+
+def test_redirect_reports_writes_that_sqlite3_would_roll_back(server: FakeServer) -> None:
+    with closing(redirected.connect(redirected.RedirectTarget(server.url), "app.db")) as connection:
+        with is_lost(), connection:
+            connection.execute(INSERT, [1])
+            started(connection, itself).close()
+            connection.execute(INSERT, [2])
+        with connection:
+            connection.execute(INSERT, [3])
+    assert take_rows(server) == [3]
+
+
+async def test_dropped_generator_is_not_committed_before_it_is_closed(
+    server: FakeServer, aconnection: AsyncConnection
+) -> None:
+    async def write() -> AsyncIterator[None]:
+        async with aconnection:
+            await aconnection.execute(INSERT, ["generator"])
+            yield
+
+    await anext(write())
+    with is_lost():
+        async with aconnection:
+            pass
+    assert await asyncio.to_thread(take_rows, server) == []
