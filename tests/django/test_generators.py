@@ -9,11 +9,15 @@ import pytest
 
 pytest.importorskip("django")
 
+from tests.django.conftest import connect_databases
 from tests.django.test_signals import insert, server
+from tests.driver.blocks.memory import URL
+from tests.driver.blocks.model import Run, failures
+from tests.driver.blocks.oracle import Scope
 from tests.driver.fake import FakeServer
 from tests.driver.interrupts.rows import take_rows
 
-from django.db import OperationalError, connections, transaction  # isort: skip
+from django.db import Error, OperationalError, connections, transaction  # isort: skip
 
 __all__ = ["server"]
 
@@ -118,3 +122,35 @@ def test_generator_that_ends_in_another_thread_is_noticed(server: FakeServer, bl
     with is_lost(), block():
         insert("a")
     check_only_next_block_is_stored(server)
+
+
+class DjangoRun(Run):
+    """A random program whose blocks are `atomic()`. This object stands for its connection."""
+
+    modes = ("autocommit",)
+    error_type = Error
+    transaction = staticmethod(transaction.atomic)
+
+    def execute(self, *arguments: Any) -> None:
+        connections["default"].cursor().execute(*arguments)
+
+    def finish_elsewhere(self, number: int) -> None:
+        """Django would end a block of the other thread's connection, and return normally."""
+        self.finish(number)
+
+    def run(self) -> list[str]:
+        connect_databases(URL)
+        scope = Scope(self.history, [], None)
+        self._load(None)(self, scope)
+        self._generators.clear()
+        for errors_allowed in self.caught(), nullcontext():
+            with errors_allowed, scope.block("c.transaction()") as inner, transaction.atomic():
+                inner.write(self)
+        connections.close_all()
+        return self.problems()
+
+
+@pytest.mark.parametrize("count", [100, pytest.param(2_000, marks=pytest.mark.slow)])
+def test_random_programs_store_what_returned_and_nothing_that_failed(count: int) -> None:
+    if failure := next(failures(DjangoRun, range(count)), None):
+        pytest.fail(failure)

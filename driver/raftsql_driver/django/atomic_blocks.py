@@ -42,13 +42,14 @@ class AtomicBlocks(list[Any]):
             is_harmless = kind is None and len(later) == 1 and block.first_guest > later[0].number
             if block.last_write or (block.first_guest and not is_harmless):
                 self._transactions.abandon_blocks()
-        elif kind is not None and block.first_guest:
-            if not self._savepoint_ids:
-                self.has_lost_writes = kind is GeneratorExit
-            elif kind is GeneratorExit and not block.last_write:
+                later[0].first_guest = block.first_guest or later[0].first_guest
+        elif kind is not None and block.first_guest and self._savepoint_ids:
+            if kind is GeneratorExit and not block.last_write:
                 self._savepoint_ids[-1] = KEPT_SAVEPOINT
             else:
                 self._transactions.abandon_blocks()
+        if kind is GeneratorExit and not self._savepoint_ids:
+            self.has_lost_writes |= bool(block.first_guest)
         return self.remove_at(index)
 
     def remove_at(self, index: int) -> Any:

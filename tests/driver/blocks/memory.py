@@ -62,10 +62,10 @@ class Memory(BaseCluster):
                 log.append(name)
             case [*_, name] if name != "IMMEDIATE" and name not in log:
                 return scripted.rejection(ErrorCode.SQL, 1, f"no such savepoint: {name}")
-            case ["RELEASE", name]:
+            case ["RELEASE", *_, name]:
                 start = log.index(name)
                 log[start:] = [value for value in log[start:] if type(value) is int]
-            case ["ROLLBACK", "TO", name]:
+            case ["ROLLBACK", *_, name]:
                 del log[log.index(name) + 1 :]
         return scripted.done()
 

@@ -21,8 +21,6 @@ from tests.driver.blocks.oracle import AsyncScope, History, Scope
 from tests.driver.blocks.programs import MODES, write_program
 from tests.support.interrupts import Failure
 
-DRIVERS: Final = ("blocking", "asyncio")
-
 _OPTIONS: Final = {"autocommit": {"autocommit": True}, "serializable": {"autocommit": False}}
 
 
@@ -31,6 +29,7 @@ class Run:
 
     modes = MODES
     cluster_type = Memory
+    error_type: type[Exception] = errors.Error
 
     def __init__(self, seed: int) -> None:
         self.mode = self.modes[seed % len(self.modes)]
@@ -49,7 +48,7 @@ class Run:
     def caught(self) -> Iterator[None]:
         try:
             yield
-        except Failure, errors.Error:
+        except Failure, self.error_type:
             self.history.last_error = next(self.history.clock)
 
     def _check_leftover(self, connection: Any) -> None:
@@ -167,18 +166,21 @@ async def _settle() -> None:
     await asyncio.sleep(0)
 
 
-def failures(driver: str, seeds: range) -> Iterator[str]:
+DRIVERS: Final = {"blocking": Run, "asyncio": AsyncRun}
+
+
+def failures(kind: type[Run], seeds: range) -> Iterator[str]:
     """Run the program of each seed, and describe those that fail."""
     run: Run
     with installed(lambda: run.cluster), asyncio.Runner() as runner:
         for seed in seeds:
-            run = Run(seed) if driver == "blocking" else AsyncRun(seed)
+            run = kind(seed)
             try:
-                problems = run.run() if driver == "blocking" else runner.run(run.run())
-            except errors.Error as error:
+                problems = runner.run(run.run()) if kind is AsyncRun else run.run()
+            except kind.error_type as error:
                 problems = [f"the connection does not work afterward: {error!r}"]
             if problems:
-                yield f"{driver}, {run.mode}, seed {seed}: {'; '.join(problems)}\n{run.source}"
+                yield f"{run.mode}, seed {seed}: {'; '.join(problems)}\n{run.source}"
 
 
 def main() -> int:
@@ -187,8 +189,8 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     options = parser.parse_args()
     status = 0
-    for driver in DRIVERS:
-        found = list(failures(driver, range(options.first, options.first + options.programs)))
+    for driver, kind in DRIVERS.items():
+        found = list(failures(kind, range(options.first, options.first + options.programs)))
         print(f"{driver}: {len(found)} of {options.programs} programs failed")
         if found:
             print(min(found, key=len))

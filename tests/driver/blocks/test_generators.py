@@ -87,11 +87,12 @@ async def test_async_break_from_nested_reader_keeps_writes_of_caller(
     assert await asyncio.to_thread(take_rows, server) == [1, 2, 3]
 
 
+@pytest.mark.parametrize("delay", [0, 0.01], ids=["executed", "overtaken by the rollback"])
 async def test_write_in_flight_fails_with_transaction_of_generator(
-    server: FakeServer, aconnection: AsyncConnection
+    server: FakeServer, aconnection: AsyncConnection, delay: float
 ) -> None:
     await aconnection.set_autocommit(True)
-    server.faults.slow_s = 0.01
+    server.faults.slow_s = delay
     generator = async_rows(aconnection)
     await anext(generator)
     await aconnection.execute(INSERT, [1])

@@ -15,5 +15,5 @@ from tests.driver.blocks.model import DRIVERS, failures
     ],
 )
 def test_blocks_store_what_returned_and_nothing_that_failed(driver: str, seeds: range) -> None:
-    if failure := next(failures(driver, seeds), None):
+    if failure := next(failures(DRIVERS[driver], seeds), None):
         pytest.fail(failure)
