@@ -202,4 +202,5 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
 def test_limits_batch_to_target_backlog() -> None:
     assert UNLIMITED.limit_batch(2_000) == 2_000
     assert Pace(2, 10_000).limit_batch(2_000) == TARGET_BACKLOG_MS // 10
+    assert Pace(2, 900 * TARGET_BACKLOG_MS).limit_batch(2_000) == 2
     assert Pace(2, 2**64 - 1).limit_batch(2_000) == 1
