@@ -76,22 +76,9 @@ VIRTUAL = """\
 FTS3 and FTS4 are not supported, and a file or dump that contains such a table is rejected. To convert the table, use
 `sqlite3` to create an FTS5 table, copy the rows with `INSERT INTO … SELECT`, and drop the old table.
 
-A virtual table stores its data in shadow tables, and reserves their names even if it doesn't need them all. No other
-table, view, index or trigger may have such a name, whichever is created or renamed first:
-
-- An FTS5 table `docs` reserves `docs_config`, `docs_content`, `docs_data`, `docs_docsize` and `docs_idx`.
-- An R-tree or Geopoly table `boxes` reserves `boxes_node`, `boxes_parent` and `boxes_rowid`.
-
-Each argument of an R-tree or Geopoly table must declare one column, and none may be a `PRIMARY KEY`. Otherwise, SQLite could crash or report corruption.
-
-FTS5's `contentless_unindexed` option is rejected if it needs a shadow table, because a dump would omit that table.
-
-Queries may read shadow tables. An index, foreign key, trigger, view or other virtual table may not refer to one, because
-that can crash SQLite. Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or
-view may not have the name of a PRAGMA function that reads the schema, such as `pragma_table_info`.
-
-The external content of a full-text table (its `content` option) may not come from a full-text table, `sqlite_schema` or
-a table that writes cannot read, directly or through a view. An `fts5vocab` table may not name a view as its FTS5 table.
+A virtual table stores its data in shadow tables, such as `docs_data` or `boxes_node`, and reserves their names. Queries
+may read shadow tables, but no definition may refer to one. A few other unusual definitions are rejected too, because they
+could crash SQLite or make the nodes differ.
 
 An FTS5 table has a hidden column with the same name as the table. Its value is a cursor ID, which differs between nodes.
 A write can search with `MATCH`, read `rank`, and run a command such as `INSERT INTO docs(docs) VALUES ('optimize')`. It
@@ -109,28 +96,11 @@ If the database has virtual tables, a write cannot call `total_changes()`. Use a
 Its result includes the internal changes of those tables, and may differ from that of SQLite.
 Unlike in SQLite, `changes()` never counts the rows that `DROP TABLE` deletes to enforce foreign keys.
 
-raftsql removes a `--` comment or an unclosed comment from the end of `ALTER TABLE`. SQLite would copy it into the
-table's definition, where it could hide a constraint.
-
 If more than five columns of a query have the same name, SQLite appends random numbers to the name, as in
-`id:3000165541`. Writes, views and triggers must not depend on these names. A subquery in `FROM` or `WITH` counts as *wide*
-if it selects `*` or more than four columns, and so does a parenthesized join after the first table or with an alias. A
-*numbered* name ends with a colon and a number other than 1 to 4.
-
-| Rejected | Instead |
-|---|---|
-| A `NATURAL` join in a `FROM` clause with a subquery, if the statement has a wide subquery | join with `USING` or `ON` |
-| Two tables with the same name in such a clause, or an alias that starts with `(` | give each table its own alias |
-| A reference to a numbered name, in a statement with a wide subquery, with `UPDATE` and `FROM`, or with a compound and `COLLATE` | rename the column |
-| An unqualified numbered name in double quotes in a view, except after `AS` | write `[10:30]` for a name, or `'10:30'` for a string |
-| A column of a view or a new table whose name ends with a colon and five to ten digits | name the columns with `AS` |
-| A numbered column such as `a:7` in a view or `CREATE TABLE AS`, together with `a:1` to `a:4` or a wide join | name the columns with `AS` |
-
-Queries have no such restrictions. The views and triggers of a restored file are not checked until they change.
+`id:3000165541`. Writes, views and triggers must not depend on these names. If one is rejected for that reason, name the
+columns with `AS`, and avoid `NATURAL` joins. The views and triggers of a restored file are not checked until they change.
 
 A table can't name a collation other than `BINARY`, `NOCASE` and `RTRIM`, even in a restored file.
-
-The primary key of a `WITHOUT ROWID` table can't list one column with several collations, because SQLite would report the table's changed rows incorrectly.
 """
 
 PRAGMAS = """\
