@@ -79,7 +79,6 @@ _PARTIAL_INDEXES: Final = (
     " WHERE t.type = 'table' AND i.partial"
 )
 
-
 INSPECTION_CACHE_KIB: Final = 16_000
 """The page cache size for the integrity check, which looks up every row in every index. With
 SQLite's default of 2 MB, the check rereads most pages and takes a third longer."""
