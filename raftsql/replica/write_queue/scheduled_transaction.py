@@ -17,6 +17,8 @@ Each request first tries the inline path, on the event loop. After a `NeedsWrite
 request runs on the slow path, in the writer thread. The states OPENING, EXECUTING and COMMITTING
 last until that thread is done. A request that may not overlap the pending commits, or that the
 thread has postponed, waits for them in AWAITING_APPLY (see `engine/writes/uncommitted.py`).
+So does the response to a statement or a COMMIT that has failed on top of them. After a duplicate
+key, for example, a client may roll back and expect its next read to find the row.
 
 A WAITING transaction whose client doesn't answer a ping is UNRESPONSIVE: it leaves the lock's
 queue, and joins it again when the client answers (see `scheduler.py`).
@@ -125,10 +127,7 @@ class TransactionState(Enum):
     IDLE = "idle"
     """The transaction has the write lock, and is waiting for the client's next request."""
     AWAITING_APPLY = "awaiting apply"
-    """The next request may be slow, so it waits until the earlier commits are applied.
-
-    Otherwise, reads that must see those commits would have to wait for the slow request.
-    """
+    """The next request, or its error, waits until the earlier commits are applied."""
     EXECUTING = "executing"
     """A request is executing on the writer connection."""
     COMMITTING = "committing"
@@ -164,6 +163,8 @@ class TransactionRequest(Struct, eq=False):
     """The time on the replica's clock at which the request began to execute, or 0."""
     is_postponed: bool = False
     """Whether the request was undone, because it took too long to overlap the pending commits."""
+    error: Failed | None = None
+    """An error that the pending commits may have caused. It is sent once they are applied."""
     pinged_ms: int | None = None
     """The time of a ping that the client has not answered, or None."""
 
@@ -665,8 +666,11 @@ class ScheduledTransaction:
 
     def _start(self, request: TransactionRequest) -> None:
         assert self._engine_transaction is not None, "the transaction must hold the write lock"
-        if request.is_postponed and self._commits:
+        if (request.is_postponed or request.error) and self._commits:
             self._await_apply()
+            return
+        if request.error:
+            self._executed(request.error)
             return
         if self._view is not None:  # The validation of the earlier reads was postponed.
             self._begin_ordinary()
@@ -784,6 +788,9 @@ class ScheduledTransaction:
         if result is POSTPONED:
             self._requests[0].is_postponed = True
             return
+        if self._commits and _is_sql_error(result):
+            self._requests[0].error = result
+            return
         request = self._requests.popleft()
         self.has_responded = True
         if self.claim is None and self._lock.holder is self and not self._releases_lock:
@@ -850,6 +857,8 @@ class ScheduledTransaction:
             self.end(ErrorCode.SERIALIZATION, command.message)
         elif command is ABANDONED:
             self._abandon_commit(write, "the transaction was validated")
+        elif self._commits and _is_sql_error(command) and not command.ended:
+            self._await_apply()  # The COMMIT then runs again.
         elif isinstance(command, Failed):
             self._commit = None
             self._has_failed_commit = True
@@ -929,6 +938,14 @@ class ScheduledTransaction:
 
 def _is_conflict(result: object) -> TypeGuard[Failed]:
     return isinstance(result, Failed) and result.error_code is ErrorCode.SERIALIZATION
+
+
+def _is_sql_error(result: object) -> TypeGuard[Failed]:
+    return (
+        isinstance(result, Failed)
+        and result.error_code is ErrorCode.SQL
+        and result is not ABANDONED
+    )
 
 
 def _since(log: LogView, index: int) -> Sequence[Entry] | None:

@@ -278,3 +278,42 @@ def test_slow_validation_of_reads_is_postponed(
     else:
         finish(leader, client)
         assert leader.rows(COUNTS) == [[2, 2]]
+
+
+@pytest.mark.parametrize("verb", ["INSERT", "INSERT OR ROLLBACK"])
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_error_is_reported_only_after_commit_that_caused_it(
+    leader: ReplicaHarness, verb: str, is_committed: bool
+) -> None:
+    """After a duplicate key, `get_or_create` rolls back and expects to find the row."""
+    sql = f"{verb} INTO t (x) VALUES (1)"
+    for _ in range(2):
+        client = leader.begin()
+        assert client.execute(sql).done
+        client.rollback()
+    reply = after_commit(leader, sql).execute(sql)
+    assert reply.response_count == 0
+    if is_committed:
+        leader.settle()
+        assert "UNIQUE" in reply.failed.message
+        assert reply.failed.ended is (verb != "INSERT")
+        assert leader.rows(COUNTS) == [[1, 1]]
+    else:
+        leader.lose_leadership()
+        assert reply.error_code is ErrorCode.NOT_LEADER
+
+
+def test_deferred_key_error_is_reported_only_after_commit_that_caused_it(
+    leader: ReplicaHarness,
+) -> None:
+    leader.wrote("CREATE TABLE child (x REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
+    leader.wrote(AUDITED)
+    make_plans(leader, sql := "INSERT INTO child VALUES (1)")
+    client = after_commit(leader, "DELETE FROM t WHERE x = 1")
+    assert client.execute(sql).done
+    reply = client.commit()
+    assert reply.response_count == 0
+    leader.settle()
+    assert "FOREIGN KEY" in reply.failed.message
+    assert client.state == "idle"
+    assert leader.rows("SELECT x FROM t") == []
