@@ -378,7 +378,11 @@ class ScheduledTransaction:
             and not self.has_responded
         ):
             self.end(ErrorCode.NOT_LEADER, reason)
-        elif self._lock.holder is self and (self._requests or self._commit is not None):
+        elif (
+            self._lock.holder is self
+            and self.state is not TransactionState.AWAITING_APPLY
+            and (self._requests or self._commit is not None)
+        ):
             self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
         else:
             self.end(ErrorCode.SHUTTING_DOWN, reason)

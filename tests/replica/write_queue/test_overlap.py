@@ -9,6 +9,7 @@ from raftsql.replica.requests import MAX_OVERLAP_MS
 from raftsql.replica.write_queue.scheduled_transaction import TransactionRequest
 from raftsql.sql.cost import MAX_INLINE_BYTES, MAX_INLINE_SECONDS, MAX_INLINE_STEPS
 from raftsql_common.stored_types import ErrorCode, Statement
+from raftsql_driver.errors import TRANSIENT
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness
 
 SLOW_MS = MAX_OVERLAP_MS + 1
@@ -317,3 +318,17 @@ def test_deferred_key_error_is_reported_only_after_commit_that_caused_it(
     assert "FOREIGN KEY" in reply.failed.message
     assert client.state == "idle"
     assert leader.rows("SELECT x FROM t") == []
+
+
+@pytest.mark.parametrize("has_responded", [False, True])
+def test_driver_may_continue_elsewhere_if_node_stops_during_wait(
+    leader: ReplicaHarness, calls: Calls, has_responded: bool
+) -> None:
+    client = after_commit(leader)
+    if has_responded:
+        assert client.execute(AUDITED).done
+    calls.duration_ms = SLOW_MS
+    reply = client.execute(TIMED)
+    assert client.state == "awaiting apply"
+    leader.replica.stop()
+    assert reply.error_code in TRANSIENT
