@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 from raftsql.api.status import DatabaseSummary, NodeStatus
+from raftsql.raft.flow_control import DelayReason
 from raftsql.replica.database import MemberStatus, WriteLockHolder
 from raftsql.server.metrics import METRICS, table
 from raftsql.server.settings import SETTINGS
@@ -49,7 +50,7 @@ def test_operations_pages_name_only_existing_settings_metrics_and_fields() -> No
     names = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", text))
     known = {setting.name for setting in SETTINGS}
     known |= {f"raftsql_{metric.name}" for metric in METRICS}
-    known |= set(NodeStatus.__struct_fields__)
+    known |= {*NodeStatus.__struct_fields__, *DelayReason}
     known |= {"run_transaction", "journal_size_limit", "rule_files"}  # Python, SQLite, Prometheus.
     known |= {"raftsql_settings", "raftsql_listen", "raftsql_monitoring_listen"}  # The playbook.
     assert len(names) > 20
