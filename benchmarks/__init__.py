@@ -6,7 +6,7 @@
 - `runner` measures the systems in alternating turns, using the client processes in `workers`.
 - `network` delays packets.
 - `operations` times backup, restore and joining a node.
-- `failover` times a change of leader, against rqlite, etcd and Patroni.
+- `failover` times a change of leader, against Patroni.
 - `cold` compares raftsql with PostgreSQL on cloud disks, with more data than memory.
 - `difficult` measures what slow and dead clients cost the others.
 - `results` stores the measurements, which `report` and `charts` turn into documentation.

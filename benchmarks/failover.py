@@ -1,6 +1,5 @@
 """Measures how long writes pause when the leader fails or hands over."""
 
-import os
 import random
 import shutil
 import signal
@@ -18,9 +17,6 @@ from benchmarks.runner import Runner, Tally, wait_until_idle
 from benchmarks.systems.base import Cluster, Endpoint, System, Table, output_of, wait_for
 from benchmarks.workloads.base import Inconsistent
 
-FAILURES = {"failover-kill": signal.SIGKILL, "failover-freeze": signal.SIGSTOP}
-ATTEMPT_TIMEOUT_SECONDS = 0.1
-"""The timeout for each write after a failure. raftsql's driver ignores it, and retries itself."""
 REPETITIONS = 5
 WRITE_INTERVAL_SECONDS = 0.02
 RECONNECT_INTERVAL_SECONDS = 0.05
@@ -33,44 +29,6 @@ SETTLE_SECONDS = 4.0
 def _create(runner: Runner, table: Table, system: System) -> None:
     with closing(system.connect(runner.cluster(system).endpoint())) as client:
         client.create(table)
-
-
-def measure(runner: Runner, name: str) -> None:
-    """Measure the time from the leader's failure to the next acknowledged write.
-
-    A killed process closes its connections, so its peers notice immediately. A frozen process
-    resembles a machine that has lost power: its peers must wait for a timeout.
-    """
-    table = Table(name.replace("-", "_"), fields=1)
-
-    def turn(system: System, tally: Tally) -> None:
-        tally.cell.client, tally.cell.unit = system.client.library, "s"
-        cluster = runner.cluster(system)
-        endpoint = cluster.endpoint()
-        leader, *followers = endpoint.ports
-        node = cluster.ports.index(leader)
-        process = cluster.processes[node]
-        survivors = Endpoint((*followers, leader), endpoint.directory, ATTEMPT_TIMEOUT_SECONDS)
-        with closing(system.connect(survivors)) as client:
-
-            def write() -> bool:
-                client.insert(table, ["x"])
-                return True
-
-            wait_for(write, "a write before the failure")
-            started = time.monotonic()
-            process.send_signal(FAILURES[name])
-            try:
-                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
-                wait_for(write, "a write after the failure")
-                tally.cell.values.append(round(time.monotonic() - started, 3))
-            finally:
-                process.send_signal(signal.SIGCONT)
-                if process.poll() is not None:
-                    cluster.start_node(node)
-        cluster.endpoint()
-
-    runner.alternate(name, plan.FAILOVER, partial(_create, runner, table), turn)
 
 
 class Writer:
@@ -131,7 +89,7 @@ def _losing_host(cluster: Cluster, node: int) -> Iterator[None]:
         output_of("nft", "delete table ip lost")
 
 
-def measure_with_patroni(runner: Runner, name: str, shrink: int) -> None:
+def measure(runner: Runner, name: str, shrink: int) -> None:
     """Measure a crash, a lost host or a switchover. Nodes rejoin during other systems' turns."""
     if name == plan.HOST_LOSS and not (network.is_private() and shutil.which("nft")):
         print(f"Skipping {name}: it needs nft and a private network.", flush=True)

@@ -5,32 +5,24 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from benchmarks import results
-from benchmarks.results import CONCURRENT, ETCD, LOCAL, POSTGRESQL, RAFTSQL, RQLITE, SQLITE
+from benchmarks.results import CONCURRENT, LOCAL, POSTGRESQL, RAFTSQL
 from benchmarks.systems.base import Table
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.checkout import Checkout
 from benchmarks.workloads.cold import CachedRead, ColdRecords
 from benchmarks.workloads.orm import DJANGO_CLASSES, SQLALCHEMY_CLASSES, Page, StatementClass
-from benchmarks.workloads.records import BulkLoad, Insert, ReadUpdate, Ycsb
+from benchmarks.workloads.records import Insert, ReadUpdate
 from benchmarks.workloads.tpcc import TpcC
-from benchmarks.workloads.transactions import Billing, Order, SlowClient, TpcB
+from benchmarks.workloads.transactions import Billing, SlowClient, TpcB
 
-REPLICATED = (RAFTSQL, RQLITE, ETCD, POSTGRESQL)
+REPLICATED = (RAFTSQL, POSTGRESQL)
 TRANSACTIONAL = (RAFTSQL, CONCURRENT, POSTGRESQL)
-FAILOVER = (RAFTSQL, RQLITE, ETCD)
-WITH_DQLITE = (RAFTSQL, results.DQLITE, POSTGRESQL)
-WITH_PATRONI = (RAFTSQL, results.PATRONI, results.PATRONI_TIGHT)
+WITH_PATRONI = (RAFTSQL, results.PATRONI)
 CRASH, HOST_LOSS, SWITCHOVER = "patroni-crash", "patroni-host-loss", "patroni-switchover"
 COLD_FAILOVER, COLD_TRANSACTIONS = "cold-failover", "cold-transactions"
-COLD_READS, COLD_CACHED_READ = "cold-read", "cold-cached-read"
+COLD_CACHED_READ = "cold-cached-read"
 
 TASK_COUNTS = (1, 8, 64, 256)
-CLUSTER_SIZES = {
-    "1 voter": (1, 0),
-    "3 voters": (3, 0),
-    "5 voters": (5, 0),
-    "3 + 2 learners": (3, 2),
-}
 DATABASE_SIZES_MB = (5, 50, 500)
 LARGE_MB = 5000
 COLD_MB = 1600
@@ -55,52 +47,37 @@ class Scenario:
     """The networks on which to measure, if not all."""
 
 
-def comparisons(shrink: int = 1) -> list[Scenario]:
-    """Return the scenarios that compare systems. `shrink` divides the sizes of the data sets."""
-    insert = Insert()
-    read = _read(shrink)
-    raw = results.RQLITE_RAW
-    read_variants = results.QUORUM, results.RQLITE_WEAK, raw
+def records(shrink: int = 1) -> list[Scenario]:
+    """Return the autocommit statements. `shrink` divides the sizes of the data sets."""
+    insert, read = Insert(), _read(shrink)
+    return [
+        Scenario("insert-1", "Inserts, 1 client", insert, REPLICATED),
+        Scenario("insert-processes", "Inserts, 16 clients", insert, REPLICATED, 16),
+        Scenario("read-1", "Reads by key, 1 client", read, REPLICATED),
+        Scenario("read-processes", "Reads by key, 16 clients", read, REPLICATED, 16),
+    ]
 
-    def ycsb(letter: str, read_fraction: float) -> Scenario:
-        workload = Ycsb(Table("usertable", fields=10), 10_000 // shrink, read_fraction)
-        title = f"YCSB {letter}, 16 processes"
-        return Scenario(f"ycsb-{letter.lower()}", title, workload, (*REPLICATED, raw), 16)
 
+def transactions(shrink: int = 1) -> list[Scenario]:
+    """Return the scenarios that run by default, with `CONCURRENT`, and on PostgreSQL."""
+    checkout = Checkout(customers=10_000 // shrink, products=2000 // shrink)
     tpc_b = TpcB(branches=100, accounts_per_branch=1000 // shrink)
     tpc_c = TpcC(warehouses=4, customers=max(6, 90 // shrink), items=5000 // shrink)
-    checkout = Checkout(customers=10_000 // shrink, products=2000 // shrink)
     return [
-        Scenario("insert-1", "Inserts, 1 client", insert, (*REPLICATED, raw)),
-        Scenario("insert-tasks", "Inserts, 64 tasks", insert, REPLICATED, tasks=64),
-        Scenario("insert-processes", "Inserts, 16 processes", insert, (*REPLICATED, raw), 16),
-        Scenario("read-1", "Reads by key, 1 client", read, (*REPLICATED, LOCAL, *read_variants)),
-        Scenario("read-tasks", "Reads by key, 64 tasks", read, REPLICATED, tasks=64),
-        Scenario("read-processes", "Reads by key, 16 processes", read,
-                 (*REPLICATED, *read_variants), 16),
-        ycsb("A", 0.5),
-        ycsb("B", 0.95),
-        ycsb("C", 1.0),
-        Scenario("bulk-load", "Bulk load, 1 client", BulkLoad(), REPLICATED),
-        Scenario("django-checkout", "Django checkout, 4 processes", checkout,
+        Scenario("django-checkout", "Django checkout, 4 clients", checkout,
                  (results.LOGIN, results.LOGIN_CONCURRENT, POSTGRESQL), 4),
-        Scenario("tpc-b", "TPC-B (derived), 16 processes", tpc_b, TRANSACTIONAL, 16),
-        Scenario("tpc-c", "TPC-C (derived), 8 processes", tpc_c, TRANSACTIONAL, 8, time_factor=3),
-        Scenario("order", "ORM order, 16 processes", Order(10_000 // shrink), TRANSACTIONAL, 16),
-        Scenario("slow-client", "Inserts beside a slow transaction, 4 processes", SlowClient(),
+        Scenario("tpc-b", "TPC-B, 16 clients", tpc_b, TRANSACTIONAL, 16),
+        Scenario("tpc-c", "TPC-C, 8 clients", tpc_c, TRANSACTIONAL, 8, time_factor=3),
+        Scenario("slow-client", "Inserts beside a slow transaction", SlowClient(),
                  TRANSACTIONAL, processes=5),
+        Scenario("triggers", "Triggers, 16 clients", Billing(10_000 // shrink), TRANSACTIONAL, 16),
     ]  # fmt: skip
-
-
-def triggers(shrink: int = 1) -> Scenario:
-    title = "A trigger and a cascading key, 16 processes"
-    return Scenario("triggers", title, Billing(10_000 // shrink), TRANSACTIONAL, 16)
 
 
 def orm_page(shrink: int = 1) -> Scenario:
     """Return the Django page with the settings that the guide recommends."""
     page = Page(PEOPLE // shrink, is_atomic=True)
-    return Scenario("orm-page", "Django page", page, (results.LOGIN, POSTGRESQL, SQLITE), 2)
+    return Scenario("orm-page", "Django page", page, (results.LOGIN, POSTGRESQL), 2)
 
 
 def orm_reads(shrink: int = 1) -> Scenario:
@@ -135,29 +112,11 @@ def orm_classes(shrink: int = 1) -> list[Scenario]:
     ]
 
 
-def dqlite_comparisons(shrink: int = 1) -> list[Scenario]:
-    """Return the scenarios that compare raftsql with dqlite and PostgreSQL.
-
-    A run replaces all results of a scenario. These have their own names, so that measuring them
-    leaves the comparison with rqlite as it is.
-    """
-    return [
-        replace(scenario, name=f"dqlite-{scenario.name}", systems=WITH_DQLITE)
-        for scenario in comparisons(shrink)
-        if scenario.name in ("insert-1", "insert-processes", "read-1", "read-processes", "tpc-b")
-    ]
-
-
 def client_scaling(tasks: int, shrink: int = 1) -> list[Scenario]:
     return [
         Scenario(f"clients-insert-{tasks}", "Inserts", Insert(), tasks=tasks),
         Scenario(f"clients-read-{tasks}", "Reads by key", _read(shrink), tasks=tasks),
     ]
-
-
-def cluster_scaling(size: str) -> list[Scenario]:
-    voters, learners = CLUSTER_SIZES[size]
-    return [Scenario(f"nodes-{voters}-{learners}", "Inserts, 64 tasks", Insert(), tasks=64)]
 
 
 def size_scaling(megabytes: int, shrink: int = 1) -> list[Scenario]:
@@ -180,9 +139,9 @@ def cold_comparisons(shrink: int = 1) -> list[Scenario]:
     """Return the scenarios with more data than memory. The first one loads the large table."""
     reads, updates = cold_table(shrink), cold_table(shrink, read_fraction=0.0)
     cached = CachedRead(BIG_TABLE, reads.records, 1.0, BIG_RECORD_BYTES, background_clients=32)
-    scenario = partial(Scenario, systems=(RAFTSQL, POSTGRESQL), networks=[results.OWN_DISKS])
+    scenario = partial(Scenario, systems=REPLICATED, networks=[results.OWN_DISKS])
     return [
-        scenario(COLD_READS, "Random reads per second, 32 clients", reads, processes=32),
+        scenario("cold-read", "Random reads per second, 32 clients", reads, processes=32),
         scenario(COLD_CACHED_READ, "A cached read beside them, median (ms)", cached, processes=33),
         scenario("cold-insert-1", "Inserts of 3 KB per second, 1 client", Insert(3000)),
         scenario("cold-insert-16", "Inserts of 1 KB per second, 16 clients", Insert(1000),

@@ -216,7 +216,7 @@ class Runner:
             tally.latencies += sample.latencies
             tally.retried += sample.retried
             tally.acknowledged += sample.acknowledged
-        tally.cell.values.append(round(operations * workload.units_per_operation / seconds, 1))
+        tally.cell.values.append(round(operations / seconds, 1))
 
 
 def wait_until_idle(seconds: float) -> None:

@@ -1,20 +1,19 @@
 """Measures how long faults and routine operations pause an application.
 
-`events` lists what happens to a cluster (a `site`), `operators` does it to each system, and
+`events` lists what happens to a cluster (a `site`), `operators` administers it, and
 `application` records what the clients see meanwhile. Some events happen under a `full_load`.
 `hosts` gives each node one of the `disks`, and limits its `memory`.
 """
 
-import os
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.availability import hosts
 from benchmarks.availability.events import Event
-from benchmarks.availability.operators import OPERATORS
+from benchmarks.availability.operators import Operator
 from benchmarks.availability.site import Site
-from benchmarks.results import LOOPBACK, OWN_DISKS, RAFTSQL, Cell
+from benchmarks.results import OWN_DISKS, RAFTSQL, Cell
 from benchmarks.runner import Runner, recording_failure
 
 
@@ -26,33 +25,12 @@ def measure(runner: Runner, events: Sequence[Event], shrink: int) -> None:
     cluster = hosts.Hosts(Path(tempfile.mkdtemp(dir=runner.directory)))
     try:
         cluster.start()
-        site = Site(OPERATORS[RAFTSQL](runner.systems[RAFTSQL], cluster), runner.seconds, shrink)
-        _record(runner, site, events, OWN_DISKS)
+        system = runner.systems[RAFTSQL]
+        site = Site(Operator(system, cluster), runner.seconds, shrink)
+        for event in events:
+            cell = Cell(event.scenario, OWN_DISKS, RAFTSQL, runner.run, system.client.library, "s")
+            with recording_failure(cell):
+                event.measure(site, cell)
+            runner.record([cell])
     finally:
         cluster.stop()
-
-
-def compare(runner: Runner, events: Sequence[Event], shrink: int) -> None:
-    """Put each installed system through the events that apply to it, on one shared disk."""
-    for name, operator in OPERATORS.items():
-        selected = [event for event in events if name in event.systems]
-        if name not in runner.systems or not selected:
-            continue
-        runner.stop_clusters()
-        system = runner.systems[name]
-        site = Site(operator(system, runner.cluster(system)), runner.seconds, shrink)
-        _record(runner, site, selected, LOOPBACK)
-    runner.stop_clusters()
-
-
-def _record(runner: Runner, site: Site, events: Sequence[Event], setup: str) -> None:
-    """The systems don't take turns, so the earlier results of the other systems are kept."""
-    system = site.operator.system
-    for event in events:
-        cell = Cell(event.scenario, setup, system.name, runner.run, system.client.library, "s")
-        with recording_failure(cell):
-            event.measure(site, cell)
-        others = (runner.results.find(event.scenario, setup, each) for each in OPERATORS)
-        runner.record([cell, *(each for each in others if each and each.system != system.name)])
-        if setup == LOOPBACK:
-            os.sync()

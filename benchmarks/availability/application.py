@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from benchmarks import plan
-from benchmarks.results import RAFTSQL, Disruption
+from benchmarks.results import Disruption
 from benchmarks.systems.base import Client, Endpoint, System, Table
 
 TABLE = Table("application", fields=1)
@@ -26,9 +26,6 @@ RANDOM_ROWS, RANDOM_SECONDS = 25, 0.05
 
 CHANGE_ROWS = f"UPDATE {plan.BIG_TABLE.name} SET field0 = substr(field0, 2) || substr(field0, 1, 1)"
 """A statement that changes the large table's rows, but not their size."""
-
-PEER_TIMEOUT_SECONDS = 1.5
-"""The time after which a client of rqlite or etcd gives up a request, and tries the next node."""
 
 SLOW_SECONDS = 0.15
 """The latency above which an operation counts as slow."""
@@ -60,27 +57,21 @@ class _Worker:
         self.thread.start()
 
     def _run(self) -> None:
-        """raftsql's driver fails over by itself. Other clients use the next node after an error."""
-        while not self._stop.is_set():
-            with closing(self._system.connect(self._endpoint)) as client:
-                while not self._stop.wait(self._think_seconds()):
-                    if not self._call(client) and self._system.name != RAFTSQL:
-                        break
-            first, *others = self._endpoint.ports
-            self._endpoint = replace(self._endpoint, ports=(*others, first))
+        with closing(self._system.connect(self._endpoint)) as client:
+            while not self._stop.wait(self._think_seconds()):
+                self._call(client)
 
     def _think_seconds(self) -> float:
         latest = self.calls[-1].start if self.calls else 0.0
         return latest + self._interval - time.monotonic() if self._interval else THINK_SECONDS
 
-    def _call(self, client: Client) -> bool:
+    def _call(self, client: Client) -> None:
         start, error = time.monotonic(), ""
         try:
             self._operation(client)
-        except Exception as failure:  # Each client library has its own exception classes.
+        except Exception as failure:
             error = " ".join(repr(failure).split())[:200]
         self.calls.append(_Call(start, time.monotonic(), error))
-        return not error
 
     def has_succeeded_since(self, start: float) -> bool:
         return any(call.start >= start and not call.error for call in self.calls)
@@ -111,12 +102,12 @@ def _update_random_rows(records: int, client: Client) -> None:
 
 
 class Application:
-    """A reader, an autocommit writer and, for raftsql, a client with interactive transactions."""
+    """A reader, an autocommit writer, and a client with interactive transactions."""
 
     def __init__(self, system: System, endpoint: Endpoint, records: int) -> None:
         """Start the clients. A further one updates random rows among the first `records`."""
         leader, *followers = endpoint.ports
-        endpoint = replace(endpoint, ports=(*followers, leader), timeout=PEER_TIMEOUT_SECONDS)
+        endpoint = replace(endpoint, ports=(*followers, leader))
         self._stop = threading.Event()
 
         def start(operation: Callable[[Client], object], interval: float = 0.0) -> _Worker:
@@ -124,11 +115,11 @@ class Application:
 
         self._reader = start(lambda client: client.read(TABLE, 1))
         self._writer = start(lambda client: client.update(TABLE, 1, [str(time.time())]))
-        self._transactions = [start(_transaction)] if system.name == RAFTSQL else []
+        self._transactions = start(_transaction)
         self._autocommit = [self._writer]
         if records:
             self._autocommit.append(start(partial(_update_random_rows, records), RANDOM_SECONDS))
-        self._workers = [self._reader, *self._autocommit, *self._transactions]
+        self._workers = [self._reader, *self._autocommit, self._transactions]
 
     def is_served_since(self, start: float) -> bool:
         """Return whether every client has completed an operation that began after `start`."""
@@ -146,7 +137,7 @@ class Application:
         """
         for error in {error for worker in self._workers for error in worker.errors(start)}:
             print(f"    A client saw {error}", flush=True)
-        writers = [*self._autocommit, *self._transactions]
+        writers = [*self._autocommit, self._transactions]
         failed_writes = sum(len(worker.errors(writes_start)) for worker in self._autocommit)
         return Disruption(
             seconds=round(end - start, 1),
@@ -154,7 +145,7 @@ class Application:
             write_pause=max(worker.pause(writes_start, end) for worker in writers),
             slow_until=round(_end_of_slowness(self._writer.calls, start, end) - start, 1),
             errors=len(self._reader.errors(start)) + failed_writes,
-            lost_transactions=sum(len(each.errors(writes_start)) for each in self._transactions),
+            lost_transactions=len(self._transactions.errors(writes_start)),
         )
 
 

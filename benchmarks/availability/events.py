@@ -7,7 +7,7 @@ faults need `hosts`.
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +18,7 @@ from benchmarks.availability.application import CHANGE_ROWS, Application
 from benchmarks.availability.migrations import MIGRATIONS
 from benchmarks.availability.operators import LONG_SECONDS
 from benchmarks.availability.site import Site
-from benchmarks.results import RAFTSQL, RQLITE, Cell
+from benchmarks.results import Cell
 from benchmarks.systems import raftsql
 from benchmarks.systems.base import output_of, wait_for
 from raftsql.server.verification import VERIFY_POLL_SECONDS
@@ -35,8 +35,6 @@ class Event:
     title: str
     run: Callable[[Site], None]
     """Causes the event inside `Site.watch`, and leaves a healthy cluster."""
-    systems: Sequence[str] = plan.FAILOVER
-    """The systems that are compared in this event, on one shared disk."""
     megabytes: int | None = None
     """The size to which the database grows before the event, if not its full size."""
     exception: str = ""
@@ -274,26 +272,25 @@ _add_node = _routine(lambda site: site.operator.add_node())
 _LEADER, _FOLLOWER, _ALL = slice(1), slice(1, 2), slice(None)
 _hang = partial(_delay_disks, calls=WRITES, seconds=LONG_SECONDS, turns=3)
 _slow = partial(_delay_disks, calls=SYNCS, seconds=1, turns=5)
-_OwnDisksEvent = partial(Event, systems=())
 
 MIGRATION_EVENTS = [
-    _OwnDisksEvent(f"django-{each.name}", each.title.capitalize(), each.run) for each in MIGRATIONS
+    Event(f"django-{each.name}", each.title.capitalize(), each.run) for each in MIGRATIONS
 ]
 
 FULL_LOAD_EVENTS = [
-    _OwnDisksEvent("full-restart", "A rolling restart", _at_full_load(_reboot_in_turn)),
-    _OwnDisksEvent("full-replace", "Replacing a follower", _at_full_load(_replace_follower)),
+    Event("full-restart", "A rolling restart", _at_full_load(_reboot_in_turn)),
+    Event("full-replace", "Replacing a follower", _at_full_load(_replace_follower)),
 ]
 
 EVENTS = [
     # The database only grows, so the smaller sizes come first.
-    _OwnDisksEvent("verify", "The hourly verification, at 300 MB", _routine(_verify),
-                   megabytes=300),
+    Event("verify", "The hourly verification, at 300 MB", _routine(_verify),
+          megabytes=300),
     Event("load", "Loading the data", _routine(Site.load), megabytes=0,
           exception="Writes that outpace the disks must wait for the checkpoint."),
     Event("kill", "The leader is killed", _kill),
     Event("freeze", "The leader is frozen", _freeze),
-    _OwnDisksEvent("vanish", "The leader's host vanishes", partial(_lose_packets, turns=2)),
+    Event("vanish", "The leader's host vanishes", partial(_lose_packets, turns=2)),
     Event("leader-hang", "The leader's disk hangs", partial(_hang, which=_LEADER)),
     Event("leader-200ms", "The leader's syncs take 0.2 s",
           partial(_slow, which=_LEADER, seconds=0.2)),
@@ -303,38 +300,38 @@ EVENTS = [
     Event("follower-1s", "A follower's syncs take 1 s", partial(_slow, which=_FOLLOWER, turns=2)),
     Event("all-1s", "All nodes' syncs take 1 s", partial(_slow, which=_ALL),
           exception="No majority is healthy. The leader stays."),
-    _OwnDisksEvent("holder", "The holder of the write lock is dead", _abandon_write_lock,
-                   exception="The leader waits for the idle timeout."),
-    _OwnDisksEvent("starve", "The leader runs for 10 ms in every 500", _starve,
-                   exception="A starved leader stays while its heartbeats get through."),
-    _OwnDisksEvent("loss", "The leader loses 20% of its packets",
-                   partial(_lose_packets, turns=5, percent=20),
-                   exception="TCP waits longer after each loss."),
-    _OwnDisksEvent("silent", "The leader is silent, but only to clients",
-                   partial(_lose_packets, turns=3, only_clients=True),
-                   exception="Without an election, the driver waits 3 s for a silent node."),
+    Event("holder", "The holder of the write lock is dead", _abandon_write_lock,
+          exception="The leader waits for the idle timeout."),
+    Event("starve", "The leader runs for 10 ms in every 500", _starve,
+          exception="A starved leader stays while its heartbeats get through."),
+    Event("loss", "The leader loses 20% of its packets",
+          partial(_lose_packets, turns=5, percent=20),
+          exception="TCP waits longer after each loss."),
+    Event("silent", "The leader is silent, but only to clients",
+          partial(_lose_packets, turns=3, only_clients=True),
+          exception="Without an election, the driver waits 3 s for a silent node."),
     Event("restart", "A rolling restart", _routine(_rolling_restart)),
-    _OwnDisksEvent("update", "After an `UPDATE` of 0.5 GB",
-                   lambda site: _after(site, _update(site, 500))),
-    _OwnDisksEvent("index", "After `CREATE INDEX` of 0.5 GB",
-                   lambda site: _after(site, _index(site, 500)),
-                   exception="Reads wait for a commit that doesn't fit in memory. Writes are slow"
-                   " until the nodes have caught up."),
+    Event("update", "After an `UPDATE` of 0.5 GB",
+          lambda site: _after(site, _update(site, 500))),
+    Event("index", "After `CREATE INDEX` of 0.5 GB",
+          lambda site: _after(site, _index(site, 500)),
+          exception="Reads wait for a commit that doesn't fit in memory. Writes are slow"
+          " until the nodes have caught up."),
     Event("backup", "A backup", _routine(_back_up)),
-    _OwnDisksEvent("restore", "A restore", _restore),
-    _OwnDisksEvent("migration", "A migration of 0.8 GB, on disks with deep queues",
-                   _migrate_on_deep_queue,
-                   exception="A large write holds the write lock until it ends."),
+    Event("restore", "A restore", _restore),
+    Event("migration", "A migration of 0.8 GB, on disks with deep queues",
+          _migrate_on_deep_queue,
+          exception="A large write holds the write lock until it ends."),
     Event("stop", "The leader is stopped after `CREATE INDEX`",
-          partial(_signal_after_long_write, number=signal.SIGTERM), (RAFTSQL, RQLITE),
+          partial(_signal_after_long_write, number=signal.SIGTERM),
           exception="The followers' replay outlasts the 60 s for which the leader waits."),
-    _OwnDisksEvent("crash", "The leader is killed after `CREATE INDEX`",
-                   partial(_signal_after_long_write, number=signal.SIGKILL),
-                   exception="No node can serve until a follower has replayed the write."),
+    Event("crash", "The leader is killed after `CREATE INDEX`",
+          partial(_signal_after_long_write, number=signal.SIGKILL),
+          exception="No node can serve until a follower has replayed the write."),
     Event("vacuum", "`VACUUM`", _routine(lambda site: site.operator.vacuum())),
     *FULL_LOAD_EVENTS,
     *MIGRATION_EVENTS,
     # These events must be the last, because each leaves another node.
     Event("join", "Adding a node", _add_node),
-    _OwnDisksEvent("snapshot", "Adding a node by snapshot", _add_node_by_snapshot),
+    Event("snapshot", "Adding a node by snapshot", _add_node_by_snapshot),
 ]  # fmt: skip

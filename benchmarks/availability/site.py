@@ -2,18 +2,14 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from functools import partial
 
 from benchmarks import plan
 from benchmarks.availability.application import TABLE, Application
-from benchmarks.availability.hosts import Hosts
 from benchmarks.availability.operators import LONG_SECONDS, Operator
 from benchmarks.results import Cell
 from benchmarks.systems.base import wait_for
-
-SHARED_DISK_MB = 1050
-"""The size of the database if the nodes share a disk and have no memory limit."""
 
 
 class Site:
@@ -25,8 +21,7 @@ class Site:
     def __init__(self, operator: Operator, turn_seconds: float, shrink: int) -> None:
         self.operator, self.cluster = operator, operator.cluster
         self.turn_seconds, self.shrink = turn_seconds, shrink
-        self.has_own_disks = isinstance(self.cluster, Hosts)
-        self.megabytes = plan.COLD_MB if self.has_own_disks else SHARED_DISK_MB
+        self.megabytes = plan.COLD_MB
         """The full size of the database."""
         self.records = 0
         """The number of rows in the large table."""
@@ -49,7 +44,7 @@ class Site:
     @contextmanager
     def preparing(self) -> Iterator[None]:
         """Run work that is not measured as fast as possible, and wait for its aftermath."""
-        with self.cluster.unlimited() if self.has_own_disks else nullcontext():
+        with self.cluster.unlimited():
             yield
             self.settle()
 
@@ -59,9 +54,8 @@ class Site:
         return [self.cluster.ports.index(port) for port in self.cluster.endpoint().ports]
 
     def settle(self) -> None:
-        """Wait until nodes with their own disks have replayed and checkpointed the large writes."""
-        if self.has_own_disks:
-            self.cluster.settle()
+        """Wait until the nodes have replayed and checkpointed the large writes."""
+        self.cluster.settle()
 
     def wait(self, turns: float) -> None:
         time.sleep(turns * self.turn_seconds)
@@ -70,10 +64,10 @@ class Site:
     def watch(self, *, random_rows: bool = True) -> Iterator[Application]:
         """Run the application during a `with` block, and record in `cell` what it has seen.
 
-        If the nodes have their own disks, it also updates `random_rows` of the large table.
+        With `random_rows`, it also updates random rows of the large table.
         """
         self.nodes()
-        records = self.records if random_rows and self.has_own_disks else 0
+        records = self.records if random_rows else 0
         application = Application(self.operator.system, self.cluster.endpoint(), records)
         with closing(application):
             wait_for(partial(application.is_served_since, 0), "the application to start")

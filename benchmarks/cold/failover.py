@@ -8,7 +8,7 @@ from itertools import pairwise
 from benchmarks import plan
 from benchmarks.availability import full_load
 from benchmarks.availability.hosts import Hosts
-from benchmarks.availability.operators import LONG_SECONDS, Raftsql
+from benchmarks.availability.operators import LONG_SECONDS, Operator
 from benchmarks.results import OWN_DISKS, RAFTSQL, Cell
 from benchmarks.runner import Runner, Tally
 from benchmarks.systems.base import System, wait_for
@@ -28,7 +28,7 @@ def measure(runner: Runner, table: ColdRecords, set_up: Callable[[System], None]
     def turn(system: System, tally: Tally) -> None:
         tally.cell.client, tally.cell.unit = system.client.library, "s"
         cluster: Hosts = runner.cluster(system)
-        with full_load.transactions(Raftsql(system, cluster), table.records) as commits:
+        with full_load.transactions(Operator(system, cluster), table.records) as commits:
             start = time.monotonic()
             time.sleep(seconds)
             leader = cluster.ports.index(wait_for(partial(_find_leader, cluster), "a leader"))

@@ -4,7 +4,7 @@ import importlib
 
 from benchmarks.systems.base import System
 
-MODULES = ["raftsql", "rqlite", "etcd", "postgresql", "patroni", "dqlite", "sqlite"]
+MODULES = ["raftsql", "postgresql", "patroni"]
 
 
 def installed() -> dict[str, System]:

@@ -65,7 +65,6 @@ class Endpoint:
     """The client ports of the nodes, starting with the node to connect to."""
     directory: Path
     """The data directory of the last node."""
-    timeout: float = TIMEOUT_SECONDS
 
 
 class Cluster(ABC):
@@ -171,15 +170,12 @@ class Table:
 class Client(ABC):
     """A blocking connection in autocommit mode. SQL uses `?` as the placeholder.
 
-    The constructor takes an `Endpoint` and the system's options. Workloads that run on etcd use
-    only the methods that take a `Table`.
+    The constructor takes an `Endpoint` and the system's options.
     """
 
     library: ClassVar[str]
     """The name and version of the client library."""
     generated_key: ClassVar = "INTEGER PRIMARY KEY"
-    orm_key: ClassVar = "INTEGER PRIMARY KEY AUTOINCREMENT"
-    """The type of the primary keys that Django creates."""
     retried = 0
     """The number of transactions that were retried, and of local reads that went to the cluster."""
 

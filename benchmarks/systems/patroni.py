@@ -6,14 +6,13 @@ import signal
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 from benchmarks import results
 from benchmarks.systems import base, etcd, postgresql
 from benchmarks.systems.base import HOST, System
 
-DEFAULT_TIMEOUTS = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
-TIGHTEST_TIMEOUTS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
+TIMEOUTS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
 """The lowest values that Patroni accepts."""
 CLIENT_TIMEOUTS = {
     "connect_timeout": "2",
@@ -28,11 +27,10 @@ class Cluster(base.Cluster):
     """The processes are Patroni's, and the peer ports are those of its REST API."""
 
     ready_seconds = 3 * base.TIMEOUT_SECONDS  # Joining takes several rounds of `loop_wait`.
-    timeouts: ClassVar = DEFAULT_TIMEOUTS
+    renewal_seconds = TIMEOUTS["loop_wait"]
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.renewal_seconds = self.timeouts["loop_wait"]
         self._etcd = etcd.Cluster(directory / "etcd")
 
     @classmethod
@@ -55,7 +53,7 @@ class Cluster(base.Cluster):
         def listen(port: int) -> dict[str, str]:
             return dict.fromkeys(("listen", "connect_address"), f"{HOST}:{port}")
 
-        shared = {**self.timeouts, "synchronous_mode": True, "postgresql": {"use_pg_rewind": True}}
+        shared = {**TIMEOUTS, "synchronous_mode": True, "postgresql": {"use_pg_rewind": True}}
         return {
             "scope": "bench",
             "name": f"node{node}",
@@ -120,11 +118,4 @@ class Cluster(base.Cluster):
             self._etcd.stop()
 
 
-class TightCluster(Cluster):
-    timeouts = TIGHTEST_TIMEOUTS
-
-
-SYSTEMS = [
-    System(results.PATRONI, Cluster, postgresql.Client, options=CLIENT_TIMEOUTS),
-    System(results.PATRONI_TIGHT, TightCluster, postgresql.Client, options=CLIENT_TIMEOUTS),
-]
+SYSTEMS = [System(results.PATRONI, Cluster, postgresql.Client, options=CLIENT_TIMEOUTS)]

@@ -183,7 +183,6 @@ class AsyncClient(base.AsyncClient):
 SYSTEMS = [
     System(results.RAFTSQL, Cluster, Client, AsyncClient),
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
-    System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
     System(results.SPREAD, Cluster, SpreadClient),
     System(results.LEARNERS, LearnerCluster, SpreadClient),
     System(results.LOGIN, LoginCluster, Client, options={"user": "app"}),

@@ -25,9 +25,8 @@ class Workload(ABC):
     data_set: str
     """The name of the data that `set_up` creates. Workloads with the same name share the data."""
     unit = "ops/s"
-    units_per_operation = 1
     growing_table: str | None = None
-    """The table to which each operation adds `units_per_operation` rows."""
+    """The table to which each operation adds one row."""
     invariants: Sequence[str] = ()
     """SQL conditions that hold after any number of operations."""
     background_clients = 0
@@ -51,8 +50,8 @@ class Workload(ABC):
     def check(self, client: Client, rows_before: int, acknowledged: int) -> None:
         """Raise Inconsistent unless the data is correct after `acknowledged` more operations."""
         added = self.count_rows(client) - rows_before
-        if self.growing_table and added != (expected := acknowledged * self.units_per_operation):
-            raise Inconsistent(f"{self.growing_table} has {added} new rows instead of {expected}")
+        if self.growing_table and added != acknowledged:
+            raise Inconsistent(f"{self.growing_table} has {added} new rows, not {acknowledged}")
         for invariant in self.invariants:
             if not client.execute(f"SELECT {invariant}")[0][0]:
                 raise Inconsistent(f"this condition is false: {' '.join(invariant.split())}")

@@ -1,18 +1,16 @@
-"""Short interactive transactions: TPC-B, an ORM's order, billing, and a slow client."""
+"""Short interactive transactions: TPC-B, billing and a slow client."""
 
 import time
 from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from benchmarks.systems.base import Client, Rows
+from benchmarks.systems.base import Client
 from benchmarks.workloads.base import Operation, Workload, create, fill, text
 from benchmarks.workloads.records import FIELD_BYTES, Insert
 
 TELLERS_PER_BRANCH = 10
 LOCAL_ACCOUNT_FRACTION = 0.85
-ITEMS_PER_ORDER = 3
-APPLICATION_SECONDS = 0.002
 SLOW_TRANSACTION_SECONDS = 0.2
 
 
@@ -60,55 +58,6 @@ class TpcB(Workload):
             execute("UPDATE b_branch SET balance = balance + ? WHERE id = ?", delta, branch)
             sql = "INSERT INTO b_history VALUES (?, ?, ?, ?, CURRENT_TIMESTAMP, ?)"
             execute(sql, account, teller, branch, delta, text(rng, 22))
-
-        return run
-
-
-@dataclass
-class Order(Workload):
-    """A typical ORM transaction: load a customer, insert an order and its items, and total it.
-
-    The client pauses between statements, as an application does.
-    """
-
-    customers: int
-
-    data_set, unit, growing_table = "order", "tx/s", "shop_order"
-    invariants = (
-        """NOT EXISTS (SELECT 1 FROM shop_order AS o WHERE total <>
-            (SELECT coalesce(sum(price), 0) FROM shop_item WHERE order_id = o.id))""",
-    )
-
-    def set_up(self, client: Client) -> None:
-        key = f"id {client.orm_key}"
-        create(
-            client,
-            "CREATE TABLE shop_customer (id INTEGER PRIMARY KEY, name TEXT)",
-            f"CREATE TABLE shop_order ({key}, customer_id INT REFERENCES shop_customer, total INT)",
-            f"CREATE TABLE shop_item ({key}, order_id BIGINT REFERENCES shop_order, price INT)",
-            "CREATE INDEX shop_order_by_customer ON shop_order (customer_id)",
-            "CREATE INDEX shop_item_by_order ON shop_item (order_id)",
-        )
-        rng = Random(0)
-        fill(client, "shop_customer", ((key, text(rng, 20)) for key in range(self.customers)))
-
-    def operation(self, client: Client, rng: Random, number: int) -> Operation:
-        def run() -> None:
-            prices = [rng.randint(100, 10_000) for _ in range(ITEMS_PER_ORDER)]
-            client.transaction(partial(place_order, rng.randrange(self.customers), prices))
-
-        def execute_later(sql: str, *values: object) -> Rows:
-            time.sleep(APPLICATION_SECONDS)
-            return client.execute(sql, *values)
-
-        def place_order(customer: int, prices: list[int]) -> None:
-            client.execute("SELECT id, name FROM shop_customer WHERE id = ? LIMIT 21", customer)
-            sql = "INSERT INTO shop_order (customer_id, total) VALUES (?, 0) RETURNING id"
-            ((order,),) = execute_later(sql, customer)
-            for price in prices:
-                sql = "INSERT INTO shop_item (order_id, price) VALUES (?, ?) RETURNING id"
-                execute_later(sql, order, price)
-            execute_later("UPDATE shop_order SET total = ? WHERE id = ?", sum(prices), order)
 
         return run
 

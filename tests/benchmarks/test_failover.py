@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks import failover
-from benchmarks.systems import sqlite
 from benchmarks.systems.base import Endpoint, Rows, System, Table, wait_for
 from benchmarks.workloads.base import Inconsistent
+from tests.benchmarks import sqlite
 
 TABLE = Table("written", fields=1)
 
@@ -45,7 +45,7 @@ def test_pause_covers_outage_and_failed_writes_are_not_lost(tmp_path: Path) -> N
 
 
 def test_check_detects_lost_write(tmp_path: Path, client: sqlite.Client) -> None:
-    writer = failover.Writer(sqlite.SYSTEMS[0], Endpoint((), tmp_path), TABLE)
+    writer = failover.Writer(sqlite.SYSTEM, Endpoint((), tmp_path), TABLE)
     with writer.running():
         client.execute(f"DELETE FROM {TABLE.name} WHERE id = 1")
     with pytest.raises(Inconsistent):

@@ -47,9 +47,9 @@ def run_smoke(directory: Path, *arguments: str) -> Results:
 
 @pytest.mark.timeout(600)
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
-    steps = "insert-tasks", "tpc-c", "triggers", "django", "spread", "orm", "patroni"
+    steps = "insert-1", "tpc-c", "triggers", "django", "spread", "orm", "patroni"
     results = run_smoke(tmp_path, "--no-peers", "--no-delay", "--only", *steps)
-    assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
+    assert results.median("insert-1", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
     assert results.median("triggers", LOOPBACK, RAFTSQL) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN) is not None

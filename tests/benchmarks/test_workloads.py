@@ -7,13 +7,13 @@ from random import Random
 
 import pytest
 
-from benchmarks.systems import sqlite
 from benchmarks.systems.base import Endpoint
 from benchmarks.workloads.base import Inconsistent, Workload
 from benchmarks.workloads.tpcc import CONDITIONS, TpcC
-from benchmarks.workloads.transactions import Billing, Order, TpcB
+from benchmarks.workloads.transactions import Billing, TpcB
+from tests.benchmarks import sqlite
 
-TPC_B, TPC_C, ORDER = TpcB(3, 10), TpcC(warehouses=2, customers=6, items=20), Order(10)
+TPC_B, TPC_C = TpcB(3, 10), TpcC(warehouses=2, customers=6, items=20)
 BILLING = Billing(10)
 OPERATIONS = 46
 
@@ -47,7 +47,6 @@ def run(workload: Workload, client: Client) -> None:
         (TPC_B, "UPDATE b_account SET balance = balance + 1 WHERE id = 0"),
         (TPC_B, "UPDATE b_teller SET balance = balance + 1 WHERE id = 0"),
         (TPC_B, "INSERT INTO b_history (delta) VALUES (0)"),
-        (ORDER, "DELETE FROM shop_item WHERE id = 1"),
         (BILLING, "UPDATE bill_audit SET amount = 0 WHERE rowid = 1"),
         (BILLING, "INSERT INTO bill_line VALUES (0, 0)"),
     ],

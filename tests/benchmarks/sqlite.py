@@ -1,9 +1,7 @@
-"""A plain SQLite file in the client's process, as a baseline without replication."""
+"""A plain SQLite file that stands in for a cluster."""
 
 import sqlite3
-from typing import Any
 
-from benchmarks import results
 from benchmarks.systems import base
 from benchmarks.systems.base import Endpoint, Rows, System
 
@@ -45,8 +43,5 @@ class Client(base.Client):
         with self._connection:
             self._connection.executemany(base.insert_statement(table, rows), rows)
 
-    def django_settings(self) -> dict[str, Any]:
-        return {"ENGINE": "django.db.backends.sqlite3", "NAME": self._path}
 
-
-SYSTEMS = [System(results.SQLITE, Cluster, Client)]
+SYSTEM = System("SQLite", Cluster, Client)
