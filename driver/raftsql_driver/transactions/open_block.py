@@ -39,8 +39,11 @@ class OpenBlock:
 
     @property
     def is_running(self) -> bool:
-        """Whether the block is in a generator that is on the stack."""
-        return self.frame is not None and self.frame.f_back is not None
+        """Whether the block is in a generator that is running."""
+        if self.frame is None or self._generator is None:
+            return False
+        # While `close` is delegated by `yield from`, the generator runs without being on the stack.
+        return self.frame.f_back is not None or getattr(self._generator(), "gi_running", False)
 
     @property
     def is_suspended(self) -> bool:
@@ -58,7 +61,9 @@ class OpenBlock:
 
     def note_write(self, number: int) -> None:
         self.is_shared |= not self.is_running
-        if self.is_suspended:
+        # A blocking generator that was dropped is being closed, so the write may be its cleanup.
+        is_closing = self.frame and self.frame.f_code.co_flags & CO_GENERATOR and self.is_orphaned
+        if self.is_suspended and not is_closing:
             self.first_guest = self.first_guest or number
         else:
             self.last_write = number

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import threading
 from collections.abc import AsyncIterator, Callable, Generator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -25,6 +25,14 @@ def itself(connection: Any) -> Any:
 
 def transaction(connection: Any) -> Any:
     return connection.transaction()
+
+
+def stacked(block: Any) -> Any:
+    def enter(connection: Connection) -> ExitStack:
+        (stack := ExitStack()).enter_context(block(connection))
+        return stack
+
+    return enter
 
 
 BLOCKS = pytest.mark.parametrize("block", [transaction, itself])
@@ -223,12 +231,8 @@ def test_closed_pipeline_reports_queued_write(server: FakeServer, connection: Co
 def test_write_in_closed_exit_stack_is_never_committed(
     server: FakeServer, connection: Connection, block: Any
 ) -> None:
-    def stacked(connection: Connection) -> ExitStack:
-        (stack := ExitStack()).enter_context(block(connection))
-        return stack
-
     with is_lost(), connection:
-        started(connection, stacked, writes=True).close()
+        started(connection, stacked(block), writes=True).close()
     with connection:
         connection.execute(INSERT, ["next"])
     assert take_rows(server) == ["next"]
@@ -311,3 +315,143 @@ async def test_dropped_generator_is_not_committed_before_it_is_closed(
         async with aconnection:
             pass
     assert await asyncio.to_thread(take_rows, server) == []
+
+
+def test_break_from_reader_with_exit_stack_keeps_writes_of_caller(
+    server: FakeServer, connection: Connection
+) -> None:
+    with connection.transaction():
+        connection.execute(INSERT, [1])
+        started(connection, stacked(itself)).close()
+    assert take_rows(server) == [1]
+
+
+def test_generator_with_exit_stack_leaves_next_borrower_alone(server: FakeServer) -> None:
+    with ConnectionPool(server.url, max_size=1) as pool:
+        with pool.connection() as first:
+            generator = started(first, stacked(itself))
+        with pool.connection() as second:
+            second.execute(INSERT, [1])
+            generator.close()
+    assert take_rows(server) == [1]
+
+
+async def test_async_exit_stack_is_part_of_enclosing_block(
+    server: FakeServer, aconnection: AsyncConnection
+) -> None:
+    async with aconnection, aconnection.transaction():
+        await aconnection.execute(INSERT, [1])
+        with suppress(Failure):
+            async with AsyncExitStack() as stack:
+                await stack.enter_async_context(aconnection)
+                raise Failure
+    assert await asyncio.to_thread(take_rows, server) == [1]
+
+
+def test_proxy_is_part_of_enclosing_block(server: FakeServer, connection: Connection) -> None:
+    with connection.transaction():
+        connection.__enter__().execute(INSERT, [1])
+        connection.__exit__(None, None, None)
+        assert connection.in_transaction
+    assert take_rows(server) == [1]
+
+
+def test_with_connection_is_part_of_transaction_of_fixture(
+    server: FakeServer, connection: Connection
+) -> None:
+    generator = started(connection, writes=True)
+    with connection:
+        connection.execute(INSERT, ["test"])
+    assert connection.in_transaction
+    list(generator)
+    assert take_rows(server) == ["generator", "test"]
+
+
+def write_in_block(connection: Connection) -> None:
+    with connection.transaction():
+        connection.execute(INSERT, ["next"])
+
+
+def write_in_function(connection: Connection) -> None:
+    connection.run_transaction(lambda _: connection.execute(INSERT, ["next"]))
+
+
+def write_in_pipeline(connection: Connection) -> None:
+    with connection.pipeline():
+        connection.execute(INSERT, ["next"])
+
+
+def write_after_begin(connection: Connection) -> None:
+    connection.execute("BEGIN")
+    connection.execute(INSERT, ["next"])
+    connection.commit()
+
+
+@pytest.mark.parametrize(
+    ("block", "write"),
+    [
+        (itself, write_in_block),
+        (itself, write_in_function),
+        (transaction, write_in_function),
+        (transaction, write_in_pipeline),
+        (transaction, write_after_begin),
+    ],
+)
+def test_connection_works_after_reporting_loss(
+    server: FakeServer, connection: Connection, block: Any, write: Any
+) -> None:
+    connection.autocommit = block is transaction
+    generator = started(connection, block, writes=True)
+    connection.execute(INSERT, ["lost"])
+    generator.close()
+    with is_lost():
+        write(connection)
+    write(connection)
+    assert take_rows(server) == ["next"]
+
+
+def test_closed_writer_reports_queued_write_of_caller(
+    server: FakeServer, connection: Connection
+) -> None:
+    with is_lost(), connection, connection.pipeline():
+        connection.execute(INSERT, [1])
+        started(connection, itself, writes=True).close()
+        connection.execute(INSERT, [2])
+    assert take_rows(server) == []
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_write_of_delegate_is_not_committed_if_generator_is_closed(
+    server: FakeServer, connection: Connection, is_dropped: bool
+) -> None:
+    def delegate() -> Generator[None]:
+        try:
+            yield
+        finally:
+            connection.execute(INSERT, ["cleanup"])
+
+    def generate() -> Generator[None]:
+        with connection.transaction():
+            yield from delegate()
+
+    with is_lost(), connection.transaction():
+        next(generator := generate())
+        if not is_dropped:
+            generator.close()
+        del generator
+    assert take_rows(server) == []
+
+
+def test_failed_block_is_not_committed_if_its_savepoint_was_released(
+    server: FakeServer, connection: Connection
+) -> None:
+    connection.execute("BEGIN")
+    connection.execute("SAVEPOINT earlier")
+    with suppress(Failure), connection.transaction():
+        connection.execute(INSERT, ["failed"])
+        connection.execute("RELEASE earlier")
+        raise Failure
+    with pytest.raises(TransactionLost):
+        connection.commit()
+    connection.rollback()
+    assert take_rows(server) == []
