@@ -11,7 +11,7 @@ import pytest
 
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection
-from raftsql_driver.errors import TransactionLost
+from raftsql_driver.errors import ProgrammingError, TransactionLost
 from raftsql_driver.pool import ConnectionPool
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
@@ -455,3 +455,19 @@ def test_failed_block_is_not_committed_if_its_savepoint_was_released(
         connection.commit()
     connection.rollback()
     assert take_rows(server) == []
+
+
+@pytest.mark.parametrize("outer", [itself, stacked(itself)], ids=["with", "stack"])
+@pytest.mark.parametrize("inner", [itself, stacked(itself)], ids=["with", "stack"])
+def test_block_cannot_be_nested_in_itself(
+    server: FakeServer, connection: Connection, outer: Any, inner: Any
+) -> None:
+    block = connection.transaction()
+    with outer(block):
+        connection.execute(INSERT, ["before"])
+        with pytest.raises(ProgrammingError, match="already"), inner(block):
+            pass
+        connection.execute(INSERT, ["after"])
+    with block:
+        connection.execute(INSERT, ["reused"])
+    assert server.query("SELECT a FROM t") == [("before",), ("after",), ("reused",)]
