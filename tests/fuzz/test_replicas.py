@@ -1,5 +1,6 @@
 """The `replicas` fuzzer passes on the real code, and finds and shrinks injected bugs."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,7 @@ from tests.fuzz.steps import (
     Toggle,
 )
 from tests.support.marks import nightly
-from tests.support.overlap import assert_overlap_reached
+from tests.support.overlap import MIN_RUNS, OVERLAPPED, POSTPONED_STATEMENTS, assert_overlap_reached
 
 CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
 
@@ -31,7 +32,19 @@ CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *nightly(2)])
 def test_round_passes(tmp_path: Path, seed: int) -> None:
-    assert_overlap_reached(run_round(tmp_path, seed, lambda _: None))
+    run_round(tmp_path, seed, lambda _: None)
+
+
+@pytest.mark.slow
+def test_rounds_overlap_and_postpone_statements(tmp_path: Path) -> None:
+    """A round postpones only a few, and any change of the grammar changes what a seed does."""
+    counts = Counter[str]()
+    for seed in range(2, 2 + MIN_RUNS):
+        (directory := tmp_path / str(seed)).mkdir()
+        counts += run_round(directory, seed, lambda _: None)
+        if counts[OVERLAPPED] and counts[POSTPONED_STATEMENTS]:
+            break
+    assert_overlap_reached(counts)
 
 
 @pytest.mark.parametrize("end", ["; -- comment", ";\f", ";\ufeff", "; \v"])
