@@ -260,7 +260,7 @@ def _restore(site: Site) -> None:
 def _add_node_by_snapshot(site: Site) -> None:
     cluster = site.cluster
     with site.preparing(), cluster.configured(log_tail_entries=1):
-        for port in cluster.ports:  # The new node would otherwise replay the log.
+        for port in cluster.ports:  # The new node would replay a short log.
             output_of(*raftsql.PROGRAM, "compact", "--url", raftsql.url_of(port))
     _add_node(site)
     log = cluster.directory / f"node{len(cluster.ports) - 1}.log"
@@ -323,8 +323,7 @@ EVENTS = [
           _migrate_on_deep_queue,
           exception="A large write holds the write lock until it ends."),
     Event("stop", "The leader is stopped after `CREATE INDEX`",
-          partial(_signal_after_long_write, number=signal.SIGTERM),
-          exception="The followers' replay outlasts the 60 s for which the leader waits."),
+          partial(_signal_after_long_write, number=signal.SIGTERM)),
     Event("crash", "The leader is killed after `CREATE INDEX`",
           partial(_signal_after_long_write, number=signal.SIGKILL),
           exception="No node can serve until a follower has replayed the write."),
