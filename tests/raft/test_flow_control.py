@@ -166,6 +166,11 @@ def test_member_that_has_caught_up_keeps_its_room_if_it_is_a_little_slower() -> 
     assert choose_pace(peers, VOTERS) == Pace(3, 1_200, DelayReason.SLOW_SUCCESSOR)
 
 
+def test_small_batches_of_best_follower_do_not_enlarge_the_room() -> None:
+    peers = {2: peer(0, entry_us=4_000), 3: behind(1_000)}
+    assert choose_pace(peers, VOTERS) == Pace(3, 1_500, DelayReason.CATCHING_UP)
+
+
 def test_member_that_cannot_catch_up_slows_nobody() -> None:
     peers = {2: peer(1_000, entry_us=1_000), 3: behind(1_500)}
     assert choose_pace(peers, VOTERS) == Pace(2, 1_000)

@@ -57,7 +57,7 @@ def test_guarantees_hold_with_corruption_and_other_builds(seed: int) -> None:
 @pytest.mark.slow
 def test_flow_control_bounds_the_backlog_of_slow_followers() -> None:
     """The seeds have three and five voters, near and distant links, and one fast follower."""
-    outcomes = [simulate(seed, slow=True) for seed in (1, 4, 5, 11, 15, 22, 23, 60, 374, 480)]
+    outcomes = [simulate(seed, slow=True) for seed in (1, 4, 5, 11, 15, 22, 23, 60, 374, 413, 480)]
     assert {outcome.seed: outcome.failure for outcome in outcomes if outcome.failure} == {}
     assert {outcome.throttled for outcome in outcomes} == {True, False}
     assert {outcome.comeback for outcome in outcomes} == {*Comeback}
