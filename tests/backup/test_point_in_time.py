@@ -16,6 +16,7 @@ from raftsql.backup.archive_format import ArchiveSegment
 from raftsql.backup.files import Directory
 from raftsql.backup.listing import all_files
 from raftsql.cli import database
+from raftsql.cli.archive import parse_time
 from tests.backup.tenants import url_of
 from tests.backup.test_commands import PairWriter
 from tests.databases.hosts import query
@@ -173,6 +174,11 @@ def test_dead_archive_delays_drop_with_warning(
     database._drop(admin, Namespace(name="orders", yes=True))
     admin.drop_database.assert_called_once_with("orders")
     assert "may lack writes to orders" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("fraction", ["270", "270001", "2705", "270999"])
+def test_time_excludes_writes_of_next_millisecond(fraction: str) -> None:
+    assert parse_time(f"2026-05-01 09:30:00.{fraction}") == 1_777_627_800_270
 
 
 def test_reports_invalid_recovery_target(tmp_path: Path) -> None:

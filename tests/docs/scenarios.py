@@ -9,7 +9,6 @@ import sqlite3
 import sys
 from collections.abc import Callable
 from contextlib import closing
-from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -21,7 +20,7 @@ from raftsql_shell.admin import AdminClient
 from tests.docs.markdown import ROOT
 from tests.docs.session import Session
 from tests.support.admin_cluster import modify_offline
-from tests.support.archive import write_key_file
+from tests.support.archive import time_between_writes, write_key_file
 from tests.support.incidents import DIVERGED_STATEMENT, KEPT_DATA
 from tests.support.nodes import launch, wait_until_archived
 from tests.support.ports import consecutive_free_ports, free_port
@@ -264,7 +263,7 @@ def deleted_accounts(session: Session) -> None:
 
     def make_mistake(_: Session, line: str) -> str:
         machines.wait_until_archived()
-        session.substitutions["2026-05-01 09:30:00"] = datetime.now(UTC).isoformat()
+        session.substitutions["2026-05-01 09:30:00"] = time_between_writes()
         session.run("raftsql -c 'DELETE FROM account'")
         machines.wait_until_archived()
         return line

@@ -1,7 +1,6 @@
 """The procedures of docs/operations/backup.md, on a cluster with several databases and users."""
 
 import os
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from tests.backup.tenants import (
 from tests.databases.hosts import call, query
 from tests.operations.page import Operator, block
 from tests.support.admin_cluster import AdminCluster
-from tests.support.archive import archive_flags
+from tests.support.archive import archive_flags, time_between_writes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -50,7 +49,7 @@ def test_recovers_every_database_after_mistakes_and_after_loss_of_all_nodes(tmp_
         populate(nodes)
         follow(tmp_path, nodes, "raftsql backup --all")
         wait_for_archives(nodes)
-        before = datetime.now(UTC).isoformat()
+        before = time_between_writes()
 
         make_mistakes(nodes)
         follow(tmp_path, nodes, "raftsql restore --all nightly")
