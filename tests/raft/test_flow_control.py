@@ -161,6 +161,25 @@ def test_leaves_a_third_to_member_that_is_behind(member: int, best_pace_us: int)
     assert choose_pace(peers, VOTERS) == Pace(member, 1_500, DelayReason.CATCHING_UP)
 
 
+def test_room_is_steady_although_batches_of_best_follower_vary() -> None:
+    """On a cold cache, one batch may find its pages in memory, and the next wait for a sync."""
+    best, paces = Follower(), []
+    for ms in [25, 50, 75] * 100:
+        best.apply(5, ms=ms)
+        peers = {2: peer(0, entry_us=best.meter.entry_us), LEARNER: behind(10_500)}
+        paces.append(choose_pace(peers, VOTERS).entry_us)
+    assert all(14_000 < pace < 16_000 for pace in paces[30:])
+
+
+def test_follower_soon_forgets_a_long_write() -> None:
+    follower = Follower()
+    follower.apply(1, ms=60_000)
+    for _ in range(WINDOW_MS // 100):
+        follower.now += 99
+        follower.apply(1, ms=1)
+    assert follower.meter.entry_us == 1_000
+
+
 def test_member_that_has_caught_up_keeps_its_room_if_it_is_a_little_slower() -> None:
     peers = {2: peer(500, entry_us=1_000), 3: peer(1_200, entry_us=1_200)}
     assert choose_pace(peers, VOTERS) == Pace(3, 1_200, DelayReason.SLOW_SUCCESSOR)
