@@ -257,18 +257,6 @@ def _restore(site: Site) -> None:
     _routine(lambda _: output_of(*raftsql.PROGRAM, "restore", path, "--yes", "--url", url))(site)
 
 
-def _add_node_by_snapshot(site: Site) -> None:
-    cluster = site.cluster
-    with site.preparing(), cluster.configured(log_tail_entries=1):
-        for port in cluster.ports:  # The new node would replay a short log.
-            output_of(*raftsql.PROGRAM, "compact", "--url", raftsql.url_of(port))
-    _add_node(site)
-    log = cluster.directory / f"node{len(cluster.ports) - 1}.log"
-    if "installed a snapshot" not in log.read_text():
-        raise RuntimeError("the new node has not received a snapshot")
-
-
-_add_node = _routine(lambda site: site.operator.add_node())
 _LEADER, _FOLLOWER, _ALL = slice(1), slice(1, 2), slice(None)
 _hang = partial(_delay_disks, calls=WRITES, seconds=LONG_SECONDS, turns=3)
 _slow = partial(_delay_disks, calls=SYNCS, seconds=1, turns=5)
@@ -331,7 +319,6 @@ EVENTS = [
     Event("vacuum", "`VACUUM`", _routine(lambda site: site.operator.vacuum())),
     *FULL_LOAD_EVENTS,
     *MIGRATION_EVENTS,
-    # These events must be the last, because each leaves another node.
-    Event("join", "Adding a node", _add_node),
-    Event("snapshot", "Adding a node by snapshot", _add_node_by_snapshot),
+    # This event must be the last, because it leaves another node.
+    Event("join", "Adding a node", _routine(lambda site: site.operator.add_node())),
 ]  # fmt: skip
