@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftsql.engine.queries.reader import ServerCursor
-from raftsql.replica.database import Read
+from raftsql.replica.database import Read, TransactionRequest
 from raftsql.session.forwarding import Upstream
 
 
@@ -25,14 +25,15 @@ class RemoteCursor(NamedTuple):
 
 
 Cursor = ServerCursor | RemoteCursor
+Query = Read | TransactionRequest
 
 
 class OpenCursors:
     """A client's cursors by number. Each page of a result gets a new number."""
 
     def __init__(self) -> None:
-        self._cursors: dict[int, tuple[Cursor, int | None, Read | None]] = {}
-        """Each cursor, with the ID of the Fetch and the read that returned the previous page."""
+        self._cursors: dict[int, tuple[Cursor, int | None, Query | None]] = {}
+        """Each cursor, with the ID of the Fetch and the query that returned the last page."""
         self._by_fetch: dict[int, int] = {}
         """The numbers of the cursors, by the ID of the Fetch whose response named them."""
         self._last_number = 0
@@ -47,22 +48,22 @@ class OpenCursors:
             if isinstance(cursor, ServerCursor):
                 yield number, cursor
 
-    def add(self, cursor: Cursor, fetch: int | None = None, read: Read | None = None) -> int:
+    def add(self, cursor: Cursor, fetch: int | None = None, query: Query | None = None) -> int:
         """Store a cursor and return its number. If the client has disconnected, close the cursor
         and return 0."""
         if self._is_closed:
             cursor.close()
             return 0
         self._last_number += 1
-        self._cursors[self._last_number] = cursor, fetch, read
+        self._cursors[self._last_number] = cursor, fetch, query
         if fetch is not None:
             self._by_fetch[fetch] = self._last_number
         return self._last_number
 
     def seconds_of(self, number: int) -> float:
         """Return the time that a cursor's earlier pages have taken."""
-        _, _, read = self._cursors.get(number, (None, None, None))
-        return read.seconds if read else 0.0
+        _, _, query = self._cursors.get(number, (None, None, None))
+        return query.seconds if query else 0.0
 
     def pop(self, number: int) -> Cursor | None:
         """Remove a cursor without closing it."""

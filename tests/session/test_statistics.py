@@ -69,9 +69,12 @@ def test_later_pages_add_rows_but_no_calls(harness: StreamHarness) -> None:
     assert (row.calls, row.rows) == (1, 3)
 
 
-def test_maximum_includes_all_pages_of_a_result(harness: StreamHarness) -> None:
-    harness.execute("INSERT INTO s VALUES (1), (2), (3)")
-    page = harness.request(harness.run("SELECT a FROM s", page_rows=1))
+@pytest.mark.parametrize("begin", [Begin.NO, Begin.DEFERRED, Begin.IMMEDIATE, Begin.CONCURRENT])
+def test_maximum_includes_all_pages_of_a_result(harness: StreamHarness, begin: Begin) -> None:
+    harness.execute("INSERT INTO s SELECT randomblob(300000) FROM json_each('[1, 2, 3]')")
+    transaction = 0 if begin is Begin.NO else 1
+    page = harness.request(harness.run("SELECT a FROM s", transaction=transaction, begin=begin))
+    assert page.cursor
     while page.cursor:
         harness.service.request_metrics.record_completed()  # As a connection does when it responds.
         page = harness.request(frames.Fetch(harness.next_id(), page.cursor, 1))

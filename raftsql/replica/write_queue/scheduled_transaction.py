@@ -167,6 +167,8 @@ class TransactionRequest(Struct, eq=False):
     """An error that the pending commits may have caused. It is sent once they are applied."""
     pinged_ms: int | None = None
     """The time of a ping that the client has not answered, or None."""
+    seconds: float = 0.0
+    """The time that the result's first page has taken, for the statement statistics."""
 
 
 class Hold(Struct):
