@@ -41,8 +41,6 @@ from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_shell.messages import to_dict
 
-STATUS_TIMEOUT_SECONDS: Final = 1.0
-"""Timeout of a status request. After a timeout, the member's previous status is shown."""
 UNREACHABLE_AFTER_SECONDS: Final = 2.6
 """Time without a response after which a member is shown as unreachable."""
 
@@ -122,7 +120,7 @@ async def _request_status(polled: PolledMember, dialer: Dialer) -> None:
     try:
         async with (
             dialer.channel(polled.address) as channel,
-            asyncio.timeout(STATUS_TIMEOUT_SECONDS),
+            asyncio.timeout(UNREACHABLE_AFTER_SECONDS),
         ):
             await channel.channel_ready()
             started = loop.time()

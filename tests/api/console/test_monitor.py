@@ -2,10 +2,15 @@
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 
 from raftsql.api.console import monitor
@@ -277,19 +282,22 @@ async def test_member_is_not_unreachable_while_its_first_poll_is_slow(
         poller = console_monitor._poller
         poll = poller.poll
 
-        async def respond_late(member: PolledMember) -> None:
-            await asyncio.sleep(3 * monitor.SETTLE_SECONDS)
-            member.update(status(), 0.4)
+        @asynccontextmanager
+        async def slow_channel(address: str) -> AsyncIterator[Mock]:
+            yield Mock(channel_ready=partial(asyncio.sleep, monitor.UNREACHABLE_AFTER_SECONDS / 2))
 
         def poll_with_slow_member() -> None:
             poll()
             member = poller.members[2] = PolledMember("somewhere")
-            member.request = asyncio.create_task(respond_late(member))
+            request = monitor._request_status(member, Mock(channel=slow_channel))
+            member.request = asyncio.create_task(request)
 
         def state(local: NodeStatus, members: dict[int, PolledMember]) -> dict[str, Any]:
             published.append(members[2].fresh)
             return cluster_state(local, members)
 
+        monkeypatch.setattr(monitor, "AdminStub", lambda channel: AsyncMock())
+        monkeypatch.setattr(monitor, "to_dict", lambda response: msgspec.to_builtins(status()))
         monkeypatch.setattr(poller, "poll", poll_with_slow_member)
         monkeypatch.setattr(monitor, "cluster_state", state)
         await (await node.browser()).open("GET", "/api/events")
