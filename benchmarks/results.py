@@ -34,8 +34,6 @@ class Disruption(msgspec.Struct):
     seconds: float
     read_pause: float
     write_pause: float
-    slow_until: float
-    """The time after which writes had their normal latency again."""
     errors: int
     """The number of reads and autocommit writes that failed."""
     lost_transactions: int

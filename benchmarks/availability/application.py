@@ -1,10 +1,9 @@
 """The clients that keep reading and writing during an event."""
 
 import random
-import statistics
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -26,9 +25,6 @@ RANDOM_ROWS, RANDOM_SECONDS = 25, 0.05
 
 CHANGE_ROWS = f"UPDATE {plan.BIG_TABLE.name} SET field0 = substr(field0, 2) || substr(field0, 1, 1)"
 """A statement that changes the large table's rows, but not their size."""
-
-SLOW_SECONDS = 0.15
-"""The latency above which an operation counts as slow."""
 
 
 class _Call(NamedTuple):
@@ -143,18 +139,6 @@ class Application:
             seconds=round(end - start, 1),
             read_pause=self._reader.pause(start, end),
             write_pause=max(worker.pause(writes_start, end) for worker in writers),
-            slow_until=round(_end_of_slowness(self._writer.calls, start, end) - start, 1),
             errors=len(self._reader.errors(start)) + failed_writes,
             lost_transactions=len(self._transactions.errors(writes_start)),
         )
-
-
-def _end_of_slowness(calls: Sequence[_Call], start: float, end: float) -> float:
-    """Return the time after which the median of any three consecutive calls was normal."""
-    recent = [call for call in calls if call.end > start and call.start < end]
-    for last in range(len(recent), 2, -1):
-        window = recent[last - 3 : last]
-        latencies = [SLOW_SECONDS if call.error else call.end - call.start for call in window]
-        if statistics.median(latencies) >= SLOW_SECONDS:
-            return min(end, window[-1].end)
-    return start if len(recent) > 2 else end

@@ -300,7 +300,9 @@ EVENTS = [
           exception="Without an election, the driver waits 3 s for a silent node."),
     Event("restart", "A rolling restart", _routine(_rolling_restart)),
     Event("update", "After an `UPDATE` of 0.5 GB",
-          lambda site: _after(site, _update(site, 500))),
+          lambda site: _after(site, _update(site, 500)),
+          exception="Reads wait for the commit, which is slow if the write happens to share"
+          " a batch with an earlier one."),
     Event("index", "After `CREATE INDEX` of 0.5 GB",
           lambda site: _after(site, _index(site, 500)),
           exception="Reads wait for a commit that doesn't fit in memory. Writes are slow"

@@ -228,14 +228,7 @@ async def _idle(stage: Stage) -> None:
         limit = before + growth * (1 - RELEASED_FRACTION)
         seconds = stage.seconds(MAX_RELEASE_SECONDS)
         release = await _wait_for(lambda: stage.megabytes() <= limit, seconds, interval=1)
-    stage.record(
-        latency=watch.pages.median / normal.pages.median,
-        order_latency=watch.orders.median / normal.orders.median,
-        normal_page_ms=normal.pages.median * 1000,
-        growth=growth,
-        release=release,
-        kept=stage.megabytes() - before,
-    )
+    stage.record(latency=watch.pages.median / normal.pages.median, growth=growth, release=release)
 
 
 async def _query(stage: Stage) -> None:
@@ -243,7 +236,7 @@ async def _query(stage: Stage) -> None:
     async with stage.watch() as watch:
         calls[0].write(str(stage.seconds(10)).encode())
         await requests[0]
-    stage.record(slowest_page=watch.pages.slowest, slowest_order=watch.orders.slowest)
+    stage.record(slowest_page=watch.pages.slowest)
 
 
 async def _lock(stage: Stage) -> None:
@@ -278,7 +271,7 @@ async def _crowd(stage: Stage) -> None:
     done.set()
     await asyncio.gather(*clients)
     stage.failures += buyers.failures
-    stage.record(throughput=many / few, few_per_second=few, many_per_second=many)
+    stage.record(throughput=many / few)
 
 
 async def _die(stage: Stage, *, workers: int, vanishes: bool) -> None:

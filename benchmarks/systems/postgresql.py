@@ -130,20 +130,4 @@ class Client(base.Client):
         return f"postgresql+psycopg://bench@{HOST}:{self._port}/postgres"
 
 
-class AsyncClient(base.AsyncClient):
-    library = f"{Client.library}, asyncio"
-
-    async def open(self, endpoint: Endpoint) -> None:
-        primary = conninfo(endpoint.ports[0])
-        self._connection = await psycopg.AsyncConnection.connect(primary, autocommit=True)
-        self._cursor = self._connection.cursor()
-
-    async def close(self) -> None:
-        await self._connection.close()
-
-    async def execute(self, sql: str, *values: object) -> Rows:
-        await self._cursor.execute(_convert_placeholders(sql), values)
-        return [] if self._cursor.rownumber is None else await self._cursor.fetchall()
-
-
-SYSTEMS = [System(results.POSTGRESQL, Cluster, Client, AsyncClient)]
+SYSTEMS = [System(results.POSTGRESQL, Cluster, Client)]
