@@ -46,6 +46,12 @@ def descriptors(pid: int) -> int:
         return 0
 
 
+def thread_names(pid: int) -> list[str]:
+    """Return the name of each thread of a process."""
+    names = (_read(path).strip() for path in Path(f"/proc/{pid}/task").glob("*/comm"))
+    return [name for name in names if name]
+
+
 def family(pids: Iterable[int]) -> list[int]:
     """Return the given process IDs and those of their descendants."""
     found, asked = [], list(pids)

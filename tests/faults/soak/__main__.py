@@ -44,6 +44,9 @@ NODE_LIMITS: Final = {
     "memory_mb": ("memory, MB", Limit(0.06, 4)),
     "handles": ("file descriptors", Limit(0.03, 2, min)),
     "threads": ("threads", Limit(0.03, 1, min)),
+    # gRPC starts with four threads, and adds one whenever it finds all of them busy. A thread ends
+    # only after 20 idle seconds, so under a steady load, the pool keeps the size of its peak.
+    "grpc_threads": ("gRPC's threads", Limit(0.03, 4, min)),
     "workers": ("read workers", Limit(0.03, 1, min)),
     "worker_memory_mb": ("largest worker's memory, MB", Limit(0.06, 4)),
     "worker_handles": ("largest worker's file descriptors", Limit(0.03, 2, min)),

@@ -12,12 +12,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftsql_common.routing import DIRECTORY, MAIN
 from tests.faults.soak.cluster import DATABASES, SECOND, SoakCluster
 from tests.faults.soak.jobs import COMPACTION
-from tests.support.usage import cpu_seconds, descriptors, family, resident_mb
+from tests.support.usage import cpu_seconds, descriptors, family, resident_mb, thread_names
 
 MB: Final = 1_000_000
 METRICS_TIMEOUT_S: Final = 30.0
 COMPACTIONS: Final = "raftsql_raft_log_compactions_total"
 JOB_SUCCESSES: Final = "raftsql_job_successes_total"
+GRPC_THREAD: Final = "event_engine"
+"""The name of the threads in gRPC's pool."""
 
 
 def sample(cluster: SoakCluster) -> dict[str, Any]:
@@ -36,10 +38,12 @@ def _resources(directory: Path) -> dict[str, float]:
     """Measure a data directory, the process that has locked it, and its read workers."""
     pid = int((directory / "lock").read_text())
     sizes = dict(_sizes(directory))
+    threads = thread_names(pid)
     return {
         "memory_mb": resident_mb(pid),
         "handles": descriptors(pid),
-        "threads": len(os.listdir(f"/proc/{pid}/task")),
+        "threads": len(threads) - threads.count(GRPC_THREAD),
+        "grpc_threads": threads.count(GRPC_THREAD),
         "cpu_seconds": cpu_seconds(pid),
         "disk_mb": sum(sizes.values()) / MB,
         "journal_mb": sum(size for path, size in sizes.items() if "journal" in path.parts) / MB,

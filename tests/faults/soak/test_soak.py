@@ -174,6 +174,7 @@ async def test_samples_resources_and_jobs_of_both_databases() -> None:
                 await reader.execute("SELECT count(*) FROM account")
                 *_, last = await sample_under_load(cluster, load, seconds=2, interval=1)
     assert {name for each in last["resources"].values() for name in each} >= set(NODE_LIMITS)
+    assert last["resources"]["main 1"]["grpc_threads"] > 0
     for database in DATABASES:
         assert {job for node in last["jobs"][database] for job in node} > REQUIRED_JOBS
 
