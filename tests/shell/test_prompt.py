@@ -58,6 +58,40 @@ def test_accepts_psql_and_mysql_aliases(server: ShellServer, open_terminal: Open
     assert terminal.end() == 0
 
 
+def test_unknown_backslash_command_names_ours(server: ShellServer, open_terminal: Open) -> None:
+    terminal = open_terminal(server.url, columns=120)
+    terminal.enter("\\x").see(".mode vertical")
+    terminal.enter("\\d+ customers").see(".describe TABLE")
+    terminal.enter("\\watch 1").see("did you mean .watch?")
+    terminal.enter("\\nonsense").see("try .help")
+
+
+def test_asks_before_destructive_statement(server: ShellServer, open_terminal: Open) -> None:
+    server.call(_run(server, "CREATE TABLE t AS SELECT 1 AS a UNION SELECT 2 UNION SELECT 3"))
+    terminal = open_terminal(server.url, lines=80, columns=120)
+    terminal.enter("INSERT INTO t VALUES (4); DROP TABLE t;").see("permanent. Continue? [y/N]")
+    terminal.type("\r").see("nothing was changed").prompted()
+    terminal.enter("DELETE FROM t WHERE a = 1;").see("1 row changed").prompted()
+    terminal.enter("DELETE FROM t;").see("every row. Continue? [y/N]")
+    terminal.type("y\r").see("2 rows changed")
+
+
+def test_ctrl_c_at_question_keeps_transaction(server: ShellServer, open_terminal: Open) -> None:
+    server.call(_run(server, "CREATE TABLE t(a)"))
+    terminal = open_terminal(server.url, lines=80, columns=120)
+    terminal.enter("BEGIN; INSERT INTO t VALUES (41);").see("1 row changed").prompted()
+    terminal.enter("UPDATE t SET a = 0;").see("[y/N]")
+    terminal.insist(CTRL_C, "^C\nraftsql*>")
+    terminal.enter("SELECT a + 1 AS answer FROM t;").see("│     42 │")
+
+
+def test_script_at_prompt_is_not_asked(
+    server: ShellServer, open_terminal: Open, tmp_path: Path
+) -> None:
+    (tmp_path / "s.sql").write_text("CREATE TABLE t(a); DELETE FROM t; DROP TABLE t; SELECT 6 * 7;")
+    open_terminal(server.url, directory=tmp_path).enter(".read s.sql").see("42 │")
+
+
 def test_wraps_long_error_between_words(server: ShellServer, open_terminal: Open) -> None:
     terminal = open_terminal(server.url, columns=40)
     terminal.enter(".mode a_format_of_that_name").see("error: unknown mode:")

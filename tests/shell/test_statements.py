@@ -8,6 +8,7 @@ from raftsql_shell.statements import (
     InputStatement,
     ScriptError,
     Splitter,
+    destructive_effect,
     is_complete,
     parameters,
     split,
@@ -118,3 +119,26 @@ def test_ignores_parameters_in_strings_and_comments() -> None:
     assert parameters(sql)[:3] == ["a", "b", "c"]
     assert not {"d", "e", "f", "g"} & set(parameters(sql))
     assert parameters("SELECT ?, '?', ?2, :a -- ?") == [UNNAMED, "a"]
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_destructive"),
+    [
+        ("delete from t;", True),
+        ("/* WHERE */ DELETE FROM t -- WHERE a", True),
+        ("UPDATE t SET a = 'WHERE'", True),
+        ("UPDATE t SET a = (SELECT b FROM u WHERE b = a)", True),
+        ("WITH old AS (SELECT 1 WHERE 1) DELETE FROM t", True),
+        ("DROP INDEX i", True),
+        ("ALTER TABLE t DROP COLUMN a", True),
+        ("DELETE FROM t WHERE a IN (1, 2)", False),
+        ("UPDATE t SET a = ')' WHERE b", False),
+        ("WITH old AS (SELECT 1) SELECT * FROM old", False),
+        ("INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET a = 2", False),
+        ("CREATE TRIGGER r AFTER DELETE ON t BEGIN DELETE FROM u; END", False),
+        ('ALTER TABLE t ADD COLUMN "drop"', False),
+        ("EXPLAIN DELETE FROM t", False),
+    ],
+)
+def test_recognizes_destructive_statements(sql: str, is_destructive: bool) -> None:
+    assert bool(destructive_effect(sql)) is is_destructive

@@ -32,8 +32,11 @@ HINTS: Final = {
     ".shell": "exit the shell to run a program, or pipe results with .output |PROGRAM",
     ".snapshot": "use .backup FILE to save a snapshot, or .compact to compact the log",
     ".system": "exit the shell to run a program, or pipe results with .output |PROGRAM",
+    "\\copy": "use .import FILE TABLE, or .once FILE before a query",
+    "\\d+": "use .describe TABLE or .schema TABLE",
+    "\\x": "use .mode vertical, or end a statement with \\G",
 }
-"""Hints for commands that other shells have, such as sqlite3."""
+"""Hints for commands that other shells have, such as sqlite3 and psql."""
 
 ALIASES: Final = (
     (r"(?:help|\?|\\[?h])", ".help"),
