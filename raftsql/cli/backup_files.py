@@ -15,6 +15,7 @@ from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.replica.database import IncrementalSync
 from raftsql.util.progress import REPORT_SECONDS
 from raftsql_common.compression import compressed
+from raftsql_driver.dumps.digest import with_digest
 from raftsql_driver.dumps.export import copy_script
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import left_out_note, receive
@@ -81,7 +82,7 @@ def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
             return
         with closing(open_immutable(copy)) as connection:
             connection.execute("BEGIN")
-            for statement in copy_script(connection.execute):
+            for statement in with_digest(copy_script(connection.execute)):
                 output.write(statement.encode())
 
 
