@@ -8,6 +8,14 @@ SQLITE_FILE: Final = b"SQLite format 3\0"
 FILE_HEADER_BYTES: Final = 100
 """The size of SQLite's database file header."""
 
+CHECKSUM_BYTES: Final = 8
+"""The size in bytes of the checksum at the end of every page. SQLite verifies it on each read."""
+
+
+def has_checksums(header: bytes) -> bool:
+    """Return whether a database reserves room for a checksum in each page, as raftsql's do."""
+    return header.startswith(SQLITE_FILE) and header[20:21] == bytes([CHECKSUM_BYTES])
+
 
 def page_size(header: bytes) -> int:
     """Return the page size, read from the beginning of a database file."""

@@ -41,7 +41,7 @@ from raftsql.replica.database import (
 from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql.util.clock import format_time
 from raftsql.util.threads import JobThread
-from raftsql_common.backup_label import BackupOrigin, add_label
+from raftsql_common.backup_label import DIGEST_BYTES, BackupOrigin, begin_label
 from raftsql_proto import admin_pb2
 
 MAX_BACKUPS: Final = 2
@@ -119,6 +119,9 @@ class Backups:
 
         while data := await job.thread.run(read):
             yield admin_pb2.BackupPart(data=data, size_bytes=size)
+        end_of_label = digest.digest()
+        digest.update(end_of_label)
+        yield admin_pb2.BackupPart(data=end_of_label, size_bytes=size)
         yield admin_pb2.BackupPart(
             index=job.last_index,
             size_bytes=size,
@@ -183,16 +186,16 @@ class _Job:
             raise JobCancelled("the client canceled the backup")
 
     def open_copy(self, origin: BackupOrigin) -> tuple[IO[bytes], int]:
-        """Copy the database without internal tables. Return the open, unlinked file and its
-        size."""
+        """Copy the database without internal tables. Return the open, unlinked file, and the
+        size that it will have with its digest."""
         self.copy()
         with closing(open_immutable(self.target)) as connection:
             # The current time would misdate the copy of a node that has fallen behind.
             _, clock_ms = system_tables.position(connection)
         remove_internals(self.target)
-        add_label(self.target, replace(origin, time=format_time(clock_ms) if clock_ms else ""))
+        begin_label(self.target, replace(origin, time=format_time(clock_ms) if clock_ms else ""))
         self._file = self.target.open("r+b")
-        size = self.target.stat().st_size
+        size = self.target.stat().st_size + DIGEST_BYTES
         self.target.unlink()
         return self._file, size
 

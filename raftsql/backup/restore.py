@@ -22,7 +22,7 @@ import grpc
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.engine.files import restore
-from raftsql.engine.files.restore import RestoreProblem
+from raftsql.engine.files.restore import PageCheck, RestoreProblem
 from raftsql.engine.files.snapshot import has_snapshot_format
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.messages import NodeId
@@ -40,6 +40,7 @@ from raftsql.sql.commands import CommandKind, Restore, encode
 from raftsql.util.jobs import spawn
 from raftsql.util.progress import Stalled, reports
 from raftsql.util.threads import JobThread
+from raftsql_common.backup_label import CHANGED_BACKUP, DigestCheck, NewerBackup
 from raftsql_common.stored_types import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
@@ -364,6 +365,8 @@ class RestoreUpload:
         self._expired = expired
         self._steps = 0
         self._upload: PartialFile | None = None
+        self._digest = DigestCheck()
+        self._pages: PageCheck
         self._has_format = False
         self._stored: Restore | None = None
         self._has_imprecise_index = False
@@ -375,7 +378,10 @@ class RestoreUpload:
         if self._upload is None:
             self._has_format = has_snapshot_format(data)
             self._upload = self._file_store.begin("incoming", durable=self._has_format)
+            self._pages = PageCheck(self._upload.path)
         self._upload.write(data)
+        self._digest.update(data)
+        self._pages.finds_damage()  # The pages are still cached. `inspect` reports any damage.
 
     def end(self) -> bytes:
         """Finish writing the uploaded file, and return the file's digest."""
@@ -387,6 +393,9 @@ class RestoreUpload:
     def inspect(self) -> Restore:
         """Validate and store the file, and return its digest and size. Raises UploadRejected."""
         assert self._upload is not None, "end() must be called first"
+        with self._upload.path.open("rb") as file, suppress(NewerBackup):  # `_inspect` says so.
+            if self._digest.is_changed(file) or self._pages.finds_damage():
+                raise UploadRejected([RestoreProblem("file", CHANGED_BACKUP)])
         if self._has_format:
             self._inspect(self._upload.path)
             self._stored = self._upload.finish()

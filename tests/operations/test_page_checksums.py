@@ -15,7 +15,8 @@ from raftsql.engine.files import backup, snapshot
 from raftsql.engine.files.restore import copy_with_checksums
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite import system_tables
-from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql_common.file_header import CHECKSUM_BYTES
 from tests.support.marks import sample
 from tests.support.snapshots import page_checksum, take_backup, take_snapshot
 

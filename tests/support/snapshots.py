@@ -7,8 +7,8 @@ from blake3 import blake3
 
 from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.snapshot import Disk, copy, meta_of, open_immutable
-from raftsql.engine.sqlite.connection import CHECKSUM_BYTES
 from raftsql.raft.messages import Position, SnapshotMeta
+from raftsql_common.file_header import CHECKSUM_BYTES
 
 
 def take_snapshot(path: Path, target: Path, disk: Disk, *, vfs: str = "") -> SnapshotMeta:

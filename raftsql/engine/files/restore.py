@@ -4,7 +4,8 @@ The file is untrusted. An upload may have corrupted pages, a hand-edited schema,
 in triggers, or a CHECK constraint that never terminates. A restore therefore has three steps:
 
 1. `inspect` opens the file read-only, with triggers and views disabled. The inspection validates
-   each schema object like a client's statement, and checks every page.
+   each schema object like a client's statement, and checks every page that is in use.
+   `PageCheck` covers the free pages too.
 2. `prepare` copies the system tables of the running cluster into the file.
 3. `install` atomically replaces the live database with the file.
 """
@@ -26,7 +27,7 @@ from raftsql.engine.queries.reader import PROGRESS_STEPS
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import DENY, INTERNAL_PREFIX, OK, SAMPLES
 from raftsql.engine.sqlite.bytecode import inspect_bytecode
-from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.sqlite.definitions import generated_expressions
 from raftsql.engine.sqlite.schema import (
     OBJECTS_SQL,
@@ -43,12 +44,16 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import DeterminismMode, StatementKind
 from raftsql.sql.request_checks import statement_info
-from raftsql_common.backup_label import NewerBackup, read_label, remove_label
+from raftsql_common.backup_label import CHANGED_BACKUP, NewerBackup, read_label, remove_label
 from raftsql_common.file_header import (
+    CHECKSUM_BYTES,
     FILE_HEADER_BYTES,
+    database_bytes,
+    has_checksums,
     header_problem,
+    page_size,
 )
-from raftsql_common.sqlite_config import LIMITS
+from raftsql_common.sqlite_config import CHECKSUM_VFS, LIMITS
 from raftsql_common.tokens import ascii_upper, quoted
 
 MAX_INTEGRITY_ERRORS: Final = 10
@@ -57,11 +62,6 @@ MAX_INTEGRITY_ERRORS: Final = 10
 MAX_CHECK_INSTRUCTIONS: Final = 10_000_000
 """Maximum size of the integrity check's program, which covers all tables at once. Generated columns
 that refer to each other could otherwise expand to gigabytes."""
-
-CHECKSUM_MISMATCH: Final = (
-    "page checksums do not match: the file is corrupted, or another application modified it after "
-    "the backup. If it was modified on purpose, use `raftsql restore --changed`"
-)
 
 _TOO_COMPLEX: Final = (
     "out of memory while checking the file: its schema may be too complex; try again, or simplify"
@@ -145,7 +145,6 @@ def inspect(
         with path.open("rb") as file:
             if problem := header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size):
                 return [RestoreProblem("file", problem)]
-            file.seek(0)
             read_label(file)  # This checks the format version.
         connection = _open_to_inspect(path, expired)
     except (apsw.Error, OSError, NewerBackup) as error:
@@ -170,8 +169,39 @@ def inspect(
 def describe_corruption(error: Exception) -> str:
     """Return a description of an error that occurred while reading a file's pages."""
     if code_of(error) == apsw.SQLITE_IOERR_DATA:
-        return CHECKSUM_MISMATCH
+        return CHANGED_BACKUP
     return f"the file is corrupted: {error}"
+
+
+class PageCheck:
+    """Verifies the checksum of every page of a file, which may still be growing.
+
+    An integrity check skips the free pages, but every copy of a database reads them. If one were
+    damaged in a restored file, no node could make a backup or repair another.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._offset = path, 0
+
+    def finds_damage(self) -> bool:
+        """Read the pages that have been added since the last call."""
+        with self._path.open("rb") as start:
+            header, size = start.read(FILE_HEADER_BYTES), self._path.stat().st_size
+        if header_problem(header) or not has_checksums(header):
+            return False
+        page, end = page_size(header), min(size, database_bytes(header) or size)
+        flags = [apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_MAIN_DB, 0]
+        file = apsw.VFSFile(CHECKSUM_VFS, str(self._path.resolve()), flags)
+        try:
+            file.xRead(FILE_HEADER_BYTES, 0)  # The header turns the checksums on.
+            while self._offset + page <= end:
+                file.xRead(page, self._offset)
+                self._offset += page
+        except apsw.IOError:
+            return True
+        finally:
+            file.xClose()
+        return False
 
 
 def _open_to_inspect(path: Path, expired: Callable[[], bool] | None) -> apsw.Connection:

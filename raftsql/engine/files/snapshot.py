@@ -18,11 +18,11 @@ from raftsql.engine.errors import DatabaseCorrupted, is_checksum_failure
 from raftsql.engine.files.read_ahead import READ_AHEAD
 from raftsql.engine.functions.registry import add_functions
 from raftsql.engine.sqlite import system_tables
-from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import SnapshotMeta
 from raftsql.util.shortages import with_descriptor
 from raftsql_common import platform
-from raftsql_common.file_header import FILE_HEADER_BYTES, SQLITE_FILE, page_size
+from raftsql_common.file_header import CHECKSUM_BYTES, SQLITE_FILE, has_checksums, page_size
 
 LOCK_BYTE: Final = 1 << 30
 """The offset of SQLite's lock bytes. SQLite never stores data in the page at this offset."""
@@ -100,18 +100,12 @@ def meta_of(connection: apsw.Connection) -> SnapshotMeta:
 
 _FILE_FORMAT_AT: Final = slice(18, 20)
 
-_RESERVED_AT: Final = 20
-
 _ROLLBACK_FORMAT: Final = b"\x01\x01"
 
 
 def has_snapshot_format(header: bytes) -> bool:
     """Return whether a file has the format of a snapshot: page checksums, and no WAL."""
-    return (
-        len(header) >= FILE_HEADER_BYTES
-        and header[_RESERVED_AT] == CHECKSUM_BYTES
-        and header[_FILE_FORMAT_AT] == _ROLLBACK_FORMAT
-    )
+    return has_checksums(header) and header[_FILE_FORMAT_AT] == _ROLLBACK_FORMAT
 
 
 def detach_wal(path: Path) -> None:

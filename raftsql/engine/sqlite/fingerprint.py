@@ -22,7 +22,8 @@ import apsw
 import msgspec
 import tzdata
 
-from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, FORMAT_VERSION
+from raftsql.engine.sqlite.connection import FORMAT_VERSION
+from raftsql_common.file_header import CHECKSUM_BYTES
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
 
 
