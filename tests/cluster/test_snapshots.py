@@ -29,6 +29,7 @@ from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql.util import progress
 from tests.cluster.test_file_transfer import me, served
+from tests.damage.pages import PAGE, overwrite
 from tests.support.admin_cluster import query_file
 from tests.support.running_replica import CLUSTER_ID, RunningReplica, Transport, running
 from tests.support.waiting import until
@@ -173,6 +174,14 @@ async def test_rejects_snapshot_with_wrong_digest(pair: LeaderAndFollower) -> No
     assert "digest" in await pair.install(created)
     assert pair.follower.node.installing is None
     assert pair.kept() == [path.name]
+
+
+async def test_does_not_send_rejected_snapshot_again(pair: LeaderAndFollower) -> None:
+    created = await pair.snapshot()
+    overwrite(pair.leader.database.snapshots.store.named(created.file), PAGE, b"\1")
+    assert "digest" in await pair.install(created)
+    assert await pair.install(await pair.snapshot()) == ""
+    await pair.installed()
 
 
 async def test_rejects_snapshot_that_is_outdated_or_from_stale_term(

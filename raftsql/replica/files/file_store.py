@@ -122,6 +122,10 @@ class FileStore:
             self._checked[path] = path.stat().st_mtime_ns
             return path
 
+    def distrust(self, restore: Restore) -> None:
+        """Make `verified` read a file again. A faulty disk doesn't change its modification time."""
+        self._checked.pop(self.named(restore), None)
+
     def digest_of(self, path: Path) -> blake3:
         """Compute a file's digest. Raise `StoppedEarly` if the node shuts down meanwhile."""
         digest = blake3()
