@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer
+from raftsql.cluster.repair import member_statuses
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.checksum import Checksum, compare
@@ -38,7 +39,7 @@ from raftsql.replica.database import (
     RequestError,
     shrink,
 )
-from raftsql.sql.commands import THROTTLED, CommandKind
+from raftsql.sql.commands import TABLES_ONLY, CommandKind
 from raftsql.util.clock import format_time
 from raftsql.util.threads import JobThread
 from raftsql_common.backup_label import DIGEST_BYTES, BackupOrigin, begin_label
@@ -227,11 +228,10 @@ class NodeChecksum(NamedTuple):
 
 
 async def verify(
-    database: Database, file_transfer: FileTransfer, seconds: float, *, throttled: bool
+    database: Database, file_transfer: FileTransfer, seconds: float, body: bytes
 ) -> dict[str, Any]:
     """Compare the checksums of all members at one log index, and return the report. Raises
     RequestError if this node is not the leader."""
-    body = THROTTLED if throttled else b""
     index, _ = await database.propose(CommandKind.VERIFY, body, seconds)
     membership = database.group.membership
 
@@ -252,12 +252,18 @@ async def verify(
     checksums = await asyncio.gather(
         *(checksum_from(n, m.address) for n, m in sorted(membership.members.items()))
     )
-    report = comparison_report(checksums, voters=membership.voters, leader=database.group.node_id)
+    statuses = await member_statuses(database, file_transfer)  # A snapshot may arrive until now.
+    copies = [node for node, status in statuses.items() if status is None or status.is_copy]
+    report = comparison_report(
+        checksums, voters=membership.voters, leader=database.group.node_id, copies=copies
+    )
     if report["differences"]:
         log.error("replicas have diverged at log index %d: %s", index, report["differences"])
     result = repair_report(index, checksums, report)
     report["repaired"] = [] if result is None else result.differing
     if result is not None:
+        if body == TABLES_ONLY:  # The indexes of a copy remain unconfirmed.
+            result = result._replace(majority=[n for n in result.majority if n not in copies])
         _send_report(database, file_transfer, membership.members, result)
     for member in checksums:
         if member.corrupted:
@@ -303,12 +309,19 @@ def _send_report(
 
 
 def comparison_report(
-    checksums: list[NodeChecksum], *, voters: Collection[NodeId], leader: NodeId
+    checksums: list[NodeChecksum],
+    *,
+    voters: Collection[NodeId],
+    leader: NodeId,
+    copies: Collection[NodeId] = (),
 ) -> dict[str, Any]:
     """Return the report for `raftsql verify`. Learners are compared, but don't count toward the
-    majority."""
+    majority. Neither do `copies`, unless all voters are equal."""
     known = {member.node: member.checksum for member in checksums if member.checksum is not None}
-    counts = Counter(checksum.total for node, checksum in known.items() if node in voters)
+    votes = {node: checksum.total for node, checksum in known.items() if node in voters}
+    is_unanimous = len(votes) == len(voters) and len({*votes.values()}) == 1
+    copies = [] if is_unanimous else [node for node in votes if node in copies]
+    counts = Counter(total for node, total in votes.items() if node not in copies)
     # The reference is the checksum with the most votes. The leader breaks a tie.
     order = sorted(known, key=lambda node: (-counts[known[node].total], node != leader))
     reference = known[order[0]] if order else None
@@ -325,6 +338,7 @@ def comparison_report(
         "majority": reference is not None and counts[reference.total] * 2 > len(voters),
         "differences": list(differences.values()),
         "corrupted": corrupted,
+        "copies": copies,
         "nodes": [
             {
                 "node_id": member.node,

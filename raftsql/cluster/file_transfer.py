@@ -199,6 +199,7 @@ class FileTransfer:
             response.reason,
             response.statement,
             list(response.discarded),
+            response.is_copy,
         )
 
     async def vacuum(

@@ -35,3 +35,5 @@ class RepairStatus(NamedTuple):
     """The SQL of the entry at which the node is stuck. Only administrators may see it."""
     discarded: Sequence[int] = ()
     """The writes that failed on this node's data after an operator chose to keep that data."""
+    is_copy: bool = False
+    """Whether the data is a snapshot that no verification has confirmed (see `repair/rules.py`)."""

@@ -11,6 +11,8 @@ from raftsql_shell.formats import Row
 
 NO_LEADER: Final = "no leader is known; is a majority of the nodes running?"
 
+_UNDECIDED: Final = "see docs/operations/runbooks/divergence.md"
+
 DATABASE_COLUMNS: Final = ("name", "id", "leader", "size", "problem")
 
 
@@ -76,6 +78,8 @@ def checksum_lines(report: VerifyResponse) -> Iterator[str]:
         yield f"  {subject} differs on {', '.join(f'node {n}' for n in difference['nodes'])}"
     for node_id in report["corrupted"]:
         yield f"  node {node_id} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md"
+    for node_id in report["copies"]:
+        yield f"  node {node_id} has no vote, because it is a copy that is not verified yet"
 
 
 def verdict(report: VerifyResponse) -> str:
@@ -83,11 +87,11 @@ def verdict(report: VerifyResponse) -> str:
     if report["differences"] and report["majority"]:
         return "the nodes DIFFER; those that disagree with the majority are repairing themselves"
     if report["differences"]:
-        return "the nodes DIFFER, and no majority agrees on a checksum"
+        return f"the nodes DIFFER, and no majority agrees on a checksum; {_UNDECIDED}"
     if report["corrupted"] and report["majority"]:
         return "the corrupted nodes are repairing themselves"
     if report["corrupted"]:
-        return "no majority has intact data"
+        return f"no majority has intact data; {_UNDECIDED}"
     if not report["complete"]:
         return "the nodes that responded are equal, but some nodes could not be checked"
     return "all nodes are equal"

@@ -238,6 +238,28 @@ def test_only_an_intact_majority_repairs_corrupted_nodes(
     assert repair_report(7, checksums, comparison) == expected
 
 
+@pytest.mark.parametrize(
+    ("rows", "copies", "expected"),
+    [
+        ([2, 1, 2], [3], None),
+        ([2, 1, 1], [2, 3], None),
+        ([2, None, 2], [3], None),
+        ([1, 1, 2], [3], Comparison(7, [1, 2], [3])),
+        ([1, 1, 1], [2, 3], Comparison(7, [1, 2, 3], [])),
+        ([1, 1, 1, 1, None], [4], Comparison(7, [1, 2, 3, 4], [])),
+        ([1, 1], [2], Comparison(7, [1, 2], [])),
+    ],
+    ids=["outvotes", "two copies", "voter down", "outvoted", "unanimous", "confirmed", "two nodes"],
+)
+def test_copy_has_no_vote_unless_all_voters_agree(
+    rows: list[int | None], copies: list[int], expected: Comparison | None
+) -> None:
+    checksums = node_checksums(*(checksum_with(t=n) if n else None for n in rows))
+    voters = [member.node for member in checksums]
+    comparison = comparison_report(checksums, voters=voters, leader=1, copies=copies)
+    assert repair_report(7, checksums, comparison) == expected
+
+
 def test_report_is_empty_if_no_node_responds() -> None:
     report = comparison_report(node_checksums(None, None), voters=[1, 2], leader=1)
     assert not report["complete"]

@@ -19,7 +19,7 @@ from raftsql.replica.database import LogLimits, RaftGroup
 from raftsql.replica.files.background_jobs import Scan
 from raftsql.server import health
 from raftsql.server.node import NodeServer, Tls
-from raftsql.sql.commands import CommandKind, encode
+from raftsql.sql.commands import THROTTLED, CommandKind, encode
 from raftsql_common.stored_types import Statement
 from tests.support.archive import archive_flags
 from tests.support.certificates import Authority
@@ -195,7 +195,7 @@ async def test_full_disk_is_a_problem_but_the_node_stays_ready(tmp_path: Path) -
 
 
 async def error_of_verification(server: NodeServer) -> str:
-    return (await server.admin.verify(60, throttled=True))["nodes"][0]["problem"] or ""
+    return (await server.admin.verify(60, THROTTLED))["nodes"][0]["problem"] or ""
 
 
 async def error_of_backup(server: NodeServer) -> str:

@@ -16,10 +16,10 @@ from raftsql.replica.files import background_jobs
 from raftsql.replica.interface import repair
 from raftsql.server import verification
 from raftsql.server.node import NodeServer
-from raftsql.sql.commands import CommandKind
+from raftsql.sql.commands import TABLES_ONLY, THROTTLED, CommandKind
 from raftsql.util.jobs import Job
 from raftsql_common.stored_types import ErrorCode
-from tests.support.server import running, wait_until_leader
+from tests.support.server import loop_of, running, wait_until_leader
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, until
 
 HOUR = 3_600
@@ -125,6 +125,35 @@ async def test_deadline_grows_with_the_data(
     await until(lambda: job_of(host).successes)
     assert verify.call_args.args[0] > (1 << 40) / (1 << 20), "a scan may read only 1 MiB a second"
     assert host.status().last_verify["complete"]
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_counts_indexes_of_large_database_once_a_day(
+    host: NodeServer, scans: Scans, monkeypatch: pytest.MonkeyPatch, is_large: bool
+) -> None:
+    verify = AsyncMock(wraps=host.admin.verify)
+    monkeypatch.setattr(host.admin, "verify", verify)
+    monkeypatch.setattr(verification, "node_memory_bytes", lambda: 1 if is_large else 1 << 40)
+    for number, hours in enumerate((2, 2, 23), 1):
+        scans.now += hours * HOUR
+        await until(lambda number=number: job_of(host).successes == number)  # type: ignore[misc]
+    bodies = [call.args[1] for call in verify.call_args_list]
+    assert bodies == [THROTTLED, TABLES_ONLY if is_large else THROTTLED, THROTTLED]
+
+
+async def test_only_verification_with_indexes_confirms_copy(
+    host: NodeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stores = loop_of(host).stores
+    stores.repair_record.copied = 1
+    reported = Mock(wraps=host.database.repair.report_comparison)
+    monkeypatch.setattr(host.database.repair, "report_comparison", reported)
+    await host.admin.verify(WAIT_TIMEOUT_SECONDS, TABLES_ONLY)
+    await until(lambda: reported.called)
+    assert host.database.repair.status().is_copy
+    await host.admin.verify(WAIT_TIMEOUT_SECONDS)
+    await until(lambda: stores.datadir.read_repair_record().confirmed == 1)
+    assert not host.database.repair.status().is_copy
 
 
 async def test_result_stays_until_the_next_verification_ends(

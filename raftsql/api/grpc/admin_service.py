@@ -141,19 +141,17 @@ class AdminService(LeaderService):
         is_last = self._database.repair.verified_index <= self._verified["index"]
         return self._verified if is_last or self._verifying else None
 
-    async def verify(self, seconds: float, *, throttled: bool = False) -> dict[str, Any]:
+    async def verify(self, seconds: float, body: bytes = b"") -> dict[str, Any]:
         """Compare the checksums of all members, and keep a summary for the status.
 
-        Raises RequestError if this node is not the leader.
+        `body` is that of the VERIFY entry. Raises RequestError if this node is not the leader.
         """
         file_transfer = self.attached(self._file_transfer)
         if self.verified is None:  # A summary that is out of date must not reappear.
             self._verified = None
         self._verifying += 1
         try:
-            report = await backup_service.verify(
-                self.running, file_transfer, seconds, throttled=throttled
-            )
+            report = await backup_service.verify(self.running, file_transfer, seconds, body)
         finally:
             self._verifying -= 1
         names = ("index", "equal", "complete", "differences", "corrupted")

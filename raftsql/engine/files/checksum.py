@@ -1,10 +1,11 @@
 """Computes a checksum of the schema and all rows, to compare the contents of two databases.
 
-The checksum is logical. The computation ignores page layout, free pages, index contents and the
-system tables, so a vacuumed copy, a backup and a rebuilt node all have the same checksum. The
-checksum covers the type of each value, and the raw bytes of invalid UTF-8. The segments of
-full-text indexes are omitted, because they contain counters that differ between nodes. If a
-full-text table doesn't store its own content, the checksum covers the terms in its index instead.
+The checksum is logical. The computation ignores page layout, free pages and the system tables, so a
+vacuumed copy, a backup and a rebuilt node all have the same checksum. The checksum covers the type
+of each value, and the raw bytes of invalid UTF-8. A table's digest covers the number of entries
+in each of its indexes, but not their contents. The segments of full-text indexes are omitted,
+because they contain counters that differ between nodes. If a full-text table doesn't store its own
+content, the checksum covers the terms in its index instead.
 With `cluster=True`, the checksum also covers sessions and the other replicated state.
 
 The work is done in small steps within one read transaction. The caller can stop the computation
@@ -19,7 +20,7 @@ from typing import Any, Final
 import apsw
 import msgspec
 
-from raftsql.engine.errors import DatabaseCorrupted, code_of, is_checksum_failure
+from raftsql.engine.errors import DatabaseCorrupted, code_of, is_checksum_failure, with_code
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
@@ -43,6 +44,10 @@ _DIGEST_BYTES: Final = 16
 
 _INVALID_TEXT: Final = 1
 """The msgpack extension type for text that is not valid UTF-8."""
+
+_INDEXES: Final = "SELECT name, tbl_name FROM sqlite_schema WHERE type = 'index' ORDER BY name"
+
+_PAGES: Final = "SELECT pagetype, ncell, pgsize FROM temp.raftsql_pages WHERE name = ?"
 
 _encoder: Final = msgspec.msgpack.Encoder()
 
@@ -92,6 +97,7 @@ def checksum_file(
     on_step: Callable[[], None] = lambda: None,
     *,
     cluster: bool = False,
+    indexes: bool = True,
     vfs: str = "",
 ) -> Checksum:
     """Return the current checksum of a database file.
@@ -106,7 +112,7 @@ def checksum_file(
     try:
         connection.execute("BEGIN")
         on_start(system_tables.position(connection)[0])
-        return compute(connection, on_step, cluster=cluster)
+        return compute(connection, on_step, cluster=cluster, indexes=indexes)
     except apsw.Error as error:
         if is_checksum_failure(error):
             raise DatabaseCorrupted(path, error) from error
@@ -120,6 +126,7 @@ def compute(
     on_step: Callable[[], None] = lambda: None,
     *,
     cluster: bool = False,
+    indexes: bool = True,
 ) -> Checksum:
     """Return the checksum of the connection's read view.
 
@@ -135,7 +142,30 @@ def compute(
     for table in schema.virtual.values():
         if table.contents:  # The table is contentless, or has external content.
             tables[f"{table.name}_data"] = _terms_checksum(connection, table.name, on_step)
+    to_count: list[Any] = connection.execute(_INDEXES).fetchall() if indexes else []
+    for index, name in to_count:
+        if name in tables and not name.startswith(INTERNAL_PREFIX):
+            rows, entries = tables[name].rows, _count_entries(connection, index, on_step)
+            if entries != rows:  # The index is partial or damaged.
+                counted = _encoder.encode((tables[name], index, entries))
+                digest = hashlib.blake2b(counted, digest_size=_DIGEST_BYTES).digest()
+                tables[name] = TableChecksum(rows, digest)
     return Checksum(_schema_digest(connection), tables)
+
+
+def _count_entries(connection: apsw.Connection, index: str, on_step: Callable[[], None]) -> int:
+    """Read every page of an index, and return its number of entries. Raises apsw.CorruptError."""
+    connection.execute("CREATE VIRTUAL TABLE IF NOT EXISTS temp.raftsql_pages USING dbstat(main)")
+    entries = read_bytes = 0
+    for kind, cells, page_bytes in connection.execute(_PAGES, (index,)):
+        if kind == "corrupted":  # For example, a page of zeros, whose checksum is valid.
+            error = apsw.CorruptError(f"index {index} has a malformed page")
+            raise with_code(error, apsw.SQLITE_CORRUPT)
+        entries += cells
+        read_bytes += page_bytes
+        if read_bytes % STEP_BYTES == 0:
+            on_step()
+    return entries
 
 
 def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:

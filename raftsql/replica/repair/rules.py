@@ -17,6 +17,9 @@ conditions holds:
 A node is *damaged* if a page checksum fails, or if a verification puts it in the minority. Its data
 is known to be wrong, so it fetches a snapshot from a healthy node.
 
+A snapshot has any damage of its source. A node that has installed one is therefore a *copy*, which
+counts toward neither majority until a verification has found it equal to a majority.
+
 `Repair` holds this state. Its driver repeatedly collects the members' statuses, passes them to
 `next_action`, and carries out the result. The driver is `runner.py` in production, and the
 simulator in tests. See docs/decisions/0015-divergence.md.
@@ -160,6 +163,7 @@ class Repair:
             self.reason,
             self.lookahead.statement if health is Health.STUCK else "",
             tuple(machine.discarded),
+            record.copied > record.confirmed,
         )
 
     # Detecting faults.
@@ -203,6 +207,14 @@ class Repair:
         names = ", ".join(f"node {node}" for node in report.majority)
         reason = f"its data differs from the majority ({names}) at entry {index}"
         return Fault(Health.DAMAGED, reason, report.majority)
+
+    def confirm_copy(self, report: Comparison) -> bool:
+        """Give this node its vote back if `report` confirms its data. Return whether to save."""
+        record, copied = self._record, self._record.copied
+        is_new = record.confirmed < copied < report.position and self._node.id in report.majority
+        if is_new:
+            record.confirmed = copied
+        return is_new
 
     # Resolving faults.
 
@@ -270,11 +282,12 @@ class Repair:
 
     def _follow_majority(self, peers: list[RepairStatus], index: int, now_ms: int) -> Action:
         voters = self._node.membership.voters
-        sources = [p.node for p in peers if p.node in voters and p.unchecked < index <= p.applied]
+        witnesses = [peer for peer in peers if peer.node in voters and not peer.is_copy]
+        sources = [peer.node for peer in witnesses if peer.unchecked < index <= peer.applied]
         if 2 * len(sources) <= len(voters):
             return self.wait_for(
-                f"no majority of voters has applied entry {index}. Start any voter that is down, or"
-                " run `raftsql repair`"
+                f"no majority of voters has applied entry {index}, not counting unverified copies."
+                " Start any voter that is down, or run `raftsql repair`"
             )
         self._has_source = True
         return self._after_backoff(FetchSnapshot(sources, index), now_ms)

@@ -9,6 +9,7 @@ from raftsql.engine.files import checksum
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import Position
+from tests.damage.pages import PAGE, overwrite
 from tests.support.engine import Log
 
 SCHEMA = """
@@ -221,6 +222,23 @@ def test_ignores_system_tables(tmp_path: Path) -> None:
     right = apsw.Connection(str(tmp_path / "right"))
     assert right.execute("SELECT a FROM sqlite_raftsql_later").fetchall() == [(1,)]
     assert not checksum.compare(compute_checksum(left), compute_checksum(right))
+
+
+@pytest.mark.parametrize("rows", [0, 1])
+def test_detects_lost_or_zeroed_index_page(tmp_path: Path, rows: int) -> None:
+    path = tmp_path / "left"
+    connection = database(path, "CREATE TABLE dbstat(a UNIQUE)")
+    query = "SELECT rootpage FROM sqlite_schema WHERE name = 'sqlite_autoindex_dbstat_1'"
+    at = (connection.execute(query).get - 1) * PAGE
+    empty = path.read_bytes()[at : at + PAGE]
+    connection.execute("INSERT INTO dbstat SELECT 1 LIMIT ?", (rows,))
+    intact = compute_checksum(connection)
+    overwrite(path, at, empty)
+    difference = checksum.compare(intact, compute_checksum(apsw.Connection(str(path))))
+    assert difference.tables == ["dbstat"] * rows
+    overwrite(path, at, bytes(PAGE))
+    with pytest.raises(apsw.CorruptError, match="sqlite_autoindex_dbstat_1"):
+        compute_checksum(apsw.Connection(str(path)))
 
 
 def test_large_table_is_hashed_in_interruptible_steps(tmp_path: Path) -> None:

@@ -98,6 +98,7 @@ def test_fetches_from_majority_that_has_applied_the_entry() -> None:
         (3, [Status(3, 10)]),
         (3, [Status(2, 9, STUCK), Status(3, 10)]),
         (3, [Status(2, 12, unchecked=10), Status(3, 12)]),
+        (3, [Status(2, 12, unchecked=5, is_copy=True), Status(3, 12)]),
         (3, [Status(2, 12, DAMAGED), Status(3, 12)]),
         (3, [Status(3, 10), Status(7, 10)]),
         (3, [Status(2, 9, STUCK, kept=9), Status(3, 12, kept=9)]),
@@ -106,8 +107,8 @@ def test_fetches_from_majority_that_has_applied_the_entry() -> None:
         (1, []),
     ],
     ids=[
-        "voter down", "both stuck", "copied", "damaged", "learner", "earlier choice", "two of five",
-        "two nodes", "one node",
+        "voter down", "both stuck", "copied", "unconfirmed", "damaged", "learner", "earlier choice",
+        "two of five", "two nodes", "one node",
     ],
 )  # fmt: skip
 def test_keeps_data_without_majority(voters: int, statuses: list[Status]) -> None:
@@ -216,6 +217,18 @@ def test_minority_serves_again_if_the_majority_cannot_replay_its_writes() -> Non
 def test_ignores_report_about_data_that_was_replaced() -> None:
     repair = Subject(record=RepairRecord(copied=5)).repair
     assert repair.handle_report(Comparison(5, [2, 3], [1])) is None
+
+
+def test_copy_is_confirmed_by_later_verification_that_agrees_with_it() -> None:
+    assert not Subject().repair.status().is_copy
+    copy = Subject(record=RepairRecord(copied=9))
+    for report in Comparison(9, [1, 2, 3], []), Comparison(10, [2, 3], []):
+        assert not copy.repair.confirm_copy(report)
+        assert copy.repair.status().is_copy
+    assert copy.repair.confirm_copy(Comparison(10, [1, 2, 3], []))
+    assert not copy.repair.status().is_copy
+    copy.record.copied = 10
+    assert copy.repair.status().is_copy
 
 
 def test_corrupted_page_is_repaired_from_any_healthy_node() -> None:

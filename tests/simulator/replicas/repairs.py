@@ -30,7 +30,7 @@ class Verifier:
     def __init__(self, sim: ReplicaSimulation) -> None:
         self._sim = sim
         self.lacks_majority = False
-        """Whether the last verification compared all nodes, and no two of them were equal."""
+        """Whether the last verification compared all nodes, and found no majority."""
 
     def run(self) -> None:
         self._sim.timeline.after(VERIFY_MS * MS, self.run)
@@ -46,7 +46,10 @@ class Verifier:
     def _collect(self, leader: Process, index: int) -> None:
         members = [leader, *self._sim.reachable_peers(leader)]
         checksums = [NodeChecksum(p.id, "", p.checksums.get(index)) for p in members]
-        comparison = comparison_report(checksums, voters=self._sim.processes, leader=leader.id)
+        copies = [p.id for p in members if p.repair.status().is_copy]
+        comparison = comparison_report(
+            checksums, voters=self._sim.processes, leader=leader.id, copies=copies
+        )
         report = repair_report(index, checksums, comparison)
         self._sim.record("verified", index, report)
         is_complete = comparison["complete"] and len(members) == len(self._sim.processes)
@@ -97,6 +100,8 @@ class Operator:
     def _has_majority(self, stuck: Process) -> bool:
         index, others = stuck.machine.applied.index + 1, self._sim.processes.values()
         if any(p.replica is None for p in others):  # A shutdown can outlast the faults.
+            return False
+        if any(p is not stuck and p.repair.status().is_copy for p in others):
             return False
         return stuck.health is Health.STUCK and all(
             p is stuck or (p.health is Health.HEALTHY and p.checked_after < index <= p.applied)
