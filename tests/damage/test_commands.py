@@ -1,0 +1,151 @@
+"""What an operator sees of a damaged backup or dump, and of a node with a damaged page."""
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+import pytest
+from msgspec.structs import replace
+
+import raftsql
+from raftsql.backup.manifest import decode_manifest, encode_manifest
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql_common.backup_label import BackupOrigin, add_label
+from tests.damage.pages import PAGE, overwrite, pages_of
+from tests.support import nodes as real_nodes
+from tests.support.admin_cluster import AdminCluster, modify_offline
+from tests.support.incidents import DIVERGED_CHECKSUM, KEPT_DATA
+from tests.support.snapshots import digest
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
+
+CREATE = "CREATE TABLE t(v); CREATE INDEX i ON t(v); INSERT INTO t VALUES ('intact')"
+
+
+def execute(nodes: AdminCluster, script: str) -> None:
+    with closing(nodes.connect()) as connection:
+        connection.executescript(script)
+
+
+def values(nodes: AdminCluster) -> list[str]:
+    with closing(nodes.connect()) as connection:
+        return [value for (value,) in connection.execute("SELECT v FROM t")]
+
+
+def stale_value(url: str) -> str:
+    with closing(raftsql.connect(url, autocommit=True, consistency="stale")) as connection:
+        return str(connection.execute("SELECT v FROM t").fetchone()[0])
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda data: data.replace(b"intact", b"broken"),
+        lambda data: data.replace(b'"main"', b'"mail"'),
+        lambda data: data[:-PAGE],
+    ],
+    ids=["row", "origin", "label"],
+)
+def test_every_command_says_that_backup_is_damaged(
+    nodes: AdminCluster, tmp_path: Path, damage: Callable[[bytes], bytes]
+) -> None:
+    execute(nodes, CREATE)
+    path = tmp_path / "backup.db"
+    assert nodes.run("backup", path).code == 0
+    path.write_bytes(damage(path.read_bytes()))
+    execute(nodes, "UPDATE t SET v = 'later'")
+    for command in (
+        ("restore", path, "--yes"),
+        ("restore", path, "--yes", "--foreign"),
+        ("-c", f".restore '{path}' --yes"),
+        ("verify", "--file", path),
+    ):
+        result = nodes.run(*command)
+        assert result.code == 1
+        assert "damaged" in result.err
+        assert "--changed" in result.err
+    assert values(nodes) == ["later"]
+
+
+def test_restore_all_checks_free_pages_first(nodes: AdminCluster, tmp_path: Path) -> None:
+    assert nodes.run("backup", "--all", tmp_path / "all").code == 0
+    path, listing = tmp_path / "all/main.db", tmp_path / "all/manifest.json"
+    overwrite(path, pages_of(path)["freelist leaf"][0], b"\1\2\3")
+    add_label(path, BackupOrigin())  # The node's disk was faulty, so the digests are valid.
+    manifest = decode_manifest(listing.read_bytes(), "")
+    manifest.databases[0] = replace(manifest.databases[0], digest=digest(path).hex())
+    listing.write_bytes(encode_manifest(manifest))
+    assert "nothing was changed" in nodes.run("restore", "--all", path.parent, "--yes").err
+
+
+@pytest.mark.parametrize("export", [("backup", "-", "--sql"), ("-c", ".dump")], ids=str)
+def test_changed_dump_is_loaded_only_without_its_first_line(
+    nodes: AdminCluster, tmp_path: Path, export: tuple[str, ...]
+) -> None:
+    execute(nodes, CREATE)
+    dump, path = nodes.run(*export).out, tmp_path / "dump.sql"
+    with closing(sqlite3.connect(":memory:")) as plain:
+        assert plain.executescript(dump).execute("SELECT v FROM t").fetchall() == [("intact",)]
+    nodes.drop_all()
+    edited = dump.replace("intact", "edited")
+    for changed in edited, dump[: dump.rindex("-- ")]:
+        path.write_text(changed)
+        for command in ("-f", path), ("-c", f".read '{path}'"), ("restore", path):
+            assert "damaged" in nodes.run(*command).err
+        with pytest.raises(raftsql.DataError, match="damaged"):
+            execute(nodes, changed)
+    with pytest.raises(raftsql.Error, match="no such table"):
+        values(nodes)
+    piped = f"{dump}DROP TABLE t;\n{edited.partition('\n')[2]}"
+    assert real_nodes.raftsql(nodes.url, stdin=piped).returncode == 0
+    assert values(nodes) == ["edited"]
+
+
+def test_zeroed_index_page_is_repaired(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
+        execute(nodes, CREATE)
+        nodes.wait_until_caught_up(victim := nodes.follower())
+        nodes.stop(victim)
+        path = nodes.data(victim) / "database.db"
+        with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
+            connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+            page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'i'").get
+        overwrite(path, (page - 1) * PAGE, bytes(PAGE))
+        nodes.expect_errors("index i has a malformed page", DIVERGED_CHECKSUM)
+        nodes.start(victim)
+        nodes.wait_until_caught_up(victim)
+        assert nodes.verify()["repaired"] == [victim]
+        nodes.wait_until(lambda: "repair finished" in nodes.log(victim), "the repair")
+        assert nodes.run("verify").code == 0
+
+
+def test_copy_of_damaged_leader_does_not_outvote_intact_node(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3, "--log-tail-entries", "1") as nodes:
+        execute(nodes, CREATE)
+        nodes.expect_errors(DIVERGED_CHECKSUM, KEPT_DATA)
+        intact, lost = nodes.leader(), nodes.follower()
+        (damaged,) = {1, 2, 3} - {intact, lost}
+        nodes.wait_until_caught_up(damaged)
+        nodes.stop(damaged)
+        modify_offline(nodes.data(damaged), "UPDATE t SET v = 'damaged'")
+        nodes.start(damaged)
+        nodes.wait_until_caught_up(damaged)
+        assert nodes.run("transfer", str(damaged)).code == 0
+        assert nodes.run("remove", str(lost), "--yes").code == 0
+        nodes.stop(lost)
+        assert nodes.run("compact", url=nodes.node(damaged).url).code == 0
+        new = nodes.add_node()
+        nodes.wait_for_leader(voters=3)
+        nodes.wait_until_caught_up(new)
+
+        def stored() -> list[str]:
+            urls = (nodes.node(node).url for node in (damaged, intact, new))
+            return [stale_value(url) for url in urls]
+
+        report = nodes.verify()
+        assert (report["repaired"], report["copies"]) == ([], [nodes.status(new)["node_id"]])
+        assert stored() == ["damaged", "intact", "damaged"]
+        assert nodes.run("repair", "--keep", str(intact), "--yes").code == 0
+        assert stored() == ["intact"] * 3
