@@ -21,7 +21,7 @@ _MEMORY_BYTES: Final = 64 << 20
 def with_digest(script: Iterable[str]) -> Iterator[str]:
     """Yield the parts of a script between its first and last lines."""
     digest, first = sha256(), FIRST_LINE
-    for part in script:  # A script that fails at once writes nothing.
+    for part in script:  # The first line waits, so that a dump that fails at once has no output.
         digest.update((first + part).encode())
         yield first + part
         first = ""
@@ -31,7 +31,8 @@ def with_digest(script: Iterable[str]) -> Iterator[str]:
 def checked_lines(lines: Iterable[str]) -> Iterator[str]:
     """Yield the lines of a script. If it starts with a dump that has changed, raise DataError."""
     lines = iter(lines)
-    while (first := next(lines, "")) == FIRST_LINE:
+    # A tool that has converted the line ends has also changed the values that contain one.
+    while (first := next(lines, "")).strip("\ufeff\r\n") == FIRST_LINE.strip():
         yield from _checked_dump(lines)
     yield first
     yield from lines
