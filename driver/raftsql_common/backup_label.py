@@ -91,7 +91,7 @@ class DigestCheck:
         file.seek(0)
         header = file.read(FILE_HEADER_BYTES)
         if read_label(file) is None:
-            # Other SQLite files have no digest. A backup that has lost its end still has checksums.
+            # A file with page checksums but no label is a backup that has lost its end.
             return has_checksums(header)
         file.seek(self._offset)
         while data := file.read(_READ_BYTES):

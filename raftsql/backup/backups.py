@@ -252,7 +252,8 @@ async def verify(
     checksums = await asyncio.gather(
         *(checksum_from(n, m.address) for n, m in sorted(membership.members.items()))
     )
-    statuses = await member_statuses(database, file_transfer)  # A snapshot may arrive until now.
+    # Ask last, because a node may have installed a snapshot meanwhile.
+    statuses = await member_statuses(database, file_transfer)
     copies = [node for node, status in statuses.items() if status is None or status.is_copy]
     report = comparison_report(
         checksums, voters=membership.voters, leader=database.group.node_id, copies=copies
@@ -316,12 +317,11 @@ def comparison_report(
     copies: Collection[NodeId] = (),
 ) -> dict[str, Any]:
     """Return the report for `raftsql verify`. Learners are compared, but don't count toward the
-    majority. Neither do `copies`, unless all voters are equal."""
+    majority. Neither do `copies`, unless all voters have responded and no member differs."""
     known = {member.node: member.checksum for member in checksums if member.checksum is not None}
-    votes = {node: checksum.total for node, checksum in known.items() if node in voters}
-    is_unanimous = len(votes) == len(voters) and len({*votes.values()}) == 1
-    copies = [] if is_unanimous else [node for node in votes if node in copies]
-    counts = Counter(total for node, total in votes.items() if node not in copies)
+    is_unanimous = known.keys() >= {*voters} and len({each.total for each in known.values()}) == 1
+    witnesses = [node for node in known if node in voters and (is_unanimous or node not in copies)]
+    counts = Counter(known[node].total for node in witnesses)
     # The reference is the checksum with the most votes. The leader breaks a tie.
     order = sorted(known, key=lambda node: (-counts[known[node].total], node != leader))
     reference = known[order[0]] if order else None
@@ -338,7 +338,7 @@ def comparison_report(
         "majority": reference is not None and counts[reference.total] * 2 > len(voters),
         "differences": list(differences.values()),
         "corrupted": corrupted,
-        "copies": copies,
+        "copies": [node for node in known if node in copies],
         "nodes": [
             {
                 "node_id": member.node,

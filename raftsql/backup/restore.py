@@ -393,7 +393,8 @@ class RestoreUpload:
     def inspect(self) -> Restore:
         """Validate and store the file, and return its digest and size. Raises UploadRejected."""
         assert self._upload is not None, "end() must be called first"
-        with self._upload.path.open("rb") as file, suppress(NewerBackup):  # `_inspect` says so.
+        # `_inspect` reports a newer format.
+        with self._upload.path.open("rb") as file, suppress(NewerBackup):
             if self._digest.is_changed(file) or self._pages.finds_damage():
                 raise UploadRejected([RestoreProblem("file", CHANGED_BACKUP)])
         if self._has_format:

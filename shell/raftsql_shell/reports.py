@@ -75,11 +75,12 @@ def checksum_lines(report: VerifyResponse) -> Iterator[str]:
         yield f"  node {node['node_id']:<4} {node['address']:24} {checksum}"
     for difference in report["differences"]:
         subject = "the schema" if difference["table"] is None else f"table {difference['table']}"
-        yield f"  {subject} differs on {', '.join(f'node {n}' for n in difference['nodes'])}"
+        nodes = ", ".join(f"node {n}" for n in difference["nodes"])
+        yield f"  {subject} differs {f'on {nodes}' if report['majority'] else 'between the nodes'}"
     for node_id in report["corrupted"]:
         yield f"  node {node_id} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md"
-    for node_id in report["copies"]:
-        yield f"  node {node_id} has no vote, because it is a copy that is not verified yet"
+    for node_id in () if report["equal"] else report["copies"]:
+        yield f"  node {node_id} has no vote, because no verification has confirmed its data"
 
 
 def verdict(report: VerifyResponse) -> str:
@@ -87,7 +88,7 @@ def verdict(report: VerifyResponse) -> str:
     if report["differences"] and report["majority"]:
         return "the nodes DIFFER; those that disagree with the majority are repairing themselves"
     if report["differences"]:
-        return f"the nodes DIFFER, and no majority agrees on a checksum; {_UNDECIDED}"
+        return f"the nodes DIFFER, and no checksum has a majority of the votes; {_UNDECIDED}"
     if report["corrupted"] and report["majority"]:
         return "the corrupted nodes are repairing themselves"
     if report["corrupted"]:

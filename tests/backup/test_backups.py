@@ -260,6 +260,11 @@ def test_copy_has_no_vote_unless_all_voters_agree(
     assert repair_report(7, checksums, comparison) == expected
 
 
+def test_copies_do_not_outvote_learner() -> None:
+    checksums = node_checksums(*[checksum_with(t=2)] * 3, checksum_with(t=1))
+    assert not comparison_report(checksums, voters=[1, 2, 3], leader=1, copies=[2, 3])["majority"]
+
+
 def test_report_is_empty_if_no_node_responds() -> None:
     report = comparison_report(node_checksums(None, None), voters=[1, 2], leader=1)
     assert not report["complete"]

@@ -70,6 +70,7 @@ def test_every_command_says_that_backup_is_damaged(
 
 
 def test_restore_all_checks_free_pages_first(nodes: AdminCluster, tmp_path: Path) -> None:
+    execute(nodes, "CREATE TABLE freed AS SELECT zeroblob(20000); DROP TABLE freed")
     assert nodes.run("backup", "--all", tmp_path / "all").code == 0
     path, listing = tmp_path / "all/main.db", tmp_path / "all/manifest.json"
     overwrite(path, pages_of(path)["freelist leaf"][0], b"\1\2\3")
@@ -77,7 +78,9 @@ def test_restore_all_checks_free_pages_first(nodes: AdminCluster, tmp_path: Path
     manifest = decode_manifest(listing.read_bytes(), "")
     manifest.databases[0] = replace(manifest.databases[0], digest=digest(path).hex())
     listing.write_bytes(encode_manifest(manifest))
-    assert "nothing was changed" in nodes.run("restore", "--all", path.parent, "--yes").err
+    result = nodes.run("restore", "--all", path.parent, "--yes", "--foreign")
+    assert result.code == 1
+    assert f"nothing was changed: {path} is damaged" in result.err
 
 
 @pytest.mark.parametrize("export", [("backup", "-", "--sql"), ("-c", ".dump")], ids=str)
@@ -90,9 +93,14 @@ def test_changed_dump_is_loaded_only_without_its_first_line(
         assert plain.executescript(dump).execute("SELECT v FROM t").fetchall() == [("intact",)]
     nodes.drop_all()
     edited = dump.replace("intact", "edited")
-    for changed in edited, dump[: dump.rindex("-- ")]:
+    for changed in edited, dump[: dump.rindex("-- ")], dump.replace("\n", "\r\n"):
         path.write_text(changed)
-        for command in ("-f", path), ("-c", f".read '{path}'"), ("restore", path):
+        for command in (
+            ("-f", path),
+            ("-c", f".read '{path}'"),
+            (f"-c{changed}",),
+            ("restore", path),
+        ):
             assert "damaged" in nodes.run(*command).err
         with pytest.raises(raftsql.DataError, match="damaged"):
             execute(nodes, changed)
@@ -113,7 +121,7 @@ def test_zeroed_index_page_is_repaired(tmp_path: Path) -> None:
             connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
             page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'i'").get
         overwrite(path, (page - 1) * PAGE, bytes(PAGE))
-        nodes.expect_errors("index i has a malformed page", DIVERGED_CHECKSUM)
+        nodes.expect_errors("i has a malformed page", DIVERGED_CHECKSUM)
         nodes.start(victim)
         nodes.wait_until_caught_up(victim)
         assert nodes.verify()["repaired"] == [victim]

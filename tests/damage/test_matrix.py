@@ -100,7 +100,10 @@ class Site:
             self._back_up(source, directory, f"--encrypt-to={identity.to_public()}")
             self.entry = source.status()["applied_index"]
             wait_until_archived(source.status)
-            self.must(source, "compact") if directory is self.old else source.stop()
+            if directory is self.old:
+                self.must(source, "compact")
+            else:
+                source.stop()
             for name in "node", "node-copied", "node-no-wal":
                 shutil.copytree(source.directory, directory / name)
         self._checkpoint("node-copied", apsw.SQLITE_CHECKPOINT_PASSIVE)

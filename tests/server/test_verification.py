@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -127,18 +128,29 @@ async def test_deadline_grows_with_the_data(
     assert host.status().last_verify["complete"]
 
 
-@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(
+    ("case", "counts"),
+    [
+        ("large", [True, False, False, True]),
+        ("small", [True, True, True, True]),
+        ("difference", [True, True, True, True]),
+        ("copy", [True, False, True, False]),
+    ],
+)
 async def test_counts_indexes_of_large_database_once_a_day(
-    host: NodeServer, scans: Scans, monkeypatch: pytest.MonkeyPatch, is_large: bool
+    host: NodeServer, scans: Scans, monkeypatch: pytest.MonkeyPatch, case: str, counts: list[bool]
 ) -> None:
-    verify = AsyncMock(wraps=host.admin.verify)
+    report = {"index": 1, "equal": True, "complete": True, "copies": [2] * (case == "copy")}
+    verify = AsyncMock(return_value=report)
     monkeypatch.setattr(host.admin, "verify", verify)
-    monkeypatch.setattr(verification, "node_memory_bytes", lambda: 1 if is_large else 1 << 40)
-    for number, hours in enumerate((2, 2, 23), 1):
+    monkeypatch.setattr(verification, "node_memory_bytes", lambda: 1 << 40 * (case == "small"))
+    if case == "difference":  # A manual verification has found it.
+        monkeypatch.setattr(type(host.admin), "verified", {"equal": False})
+    for hours in 2, 2, 2, 21:
         scans.now += hours * HOUR
-        await until(lambda number=number: job_of(host).successes == number)  # type: ignore[misc]
-    bodies = [call.args[1] for call in verify.call_args_list]
-    assert bodies == [THROTTLED, TABLES_ONLY if is_large else THROTTLED, THROTTLED]
+        await until(partial(lambda before: job_of(host).successes > before, job_of(host).successes))
+    bodies = [THROTTLED if each else TABLES_ONLY for each in counts]
+    assert [call.args[1] for call in verify.call_args_list] == bodies
 
 
 async def test_only_verification_with_indexes_confirms_copy(

@@ -2,10 +2,11 @@
 
 The checksum is logical. The computation ignores page layout, free pages and the system tables, so a
 vacuumed copy, a backup and a rebuilt node all have the same checksum. The checksum covers the type
-of each value, and the raw bytes of invalid UTF-8. A table's digest covers the number of entries
-in each of its indexes, but not their contents. The segments of full-text indexes are omitted,
-because they contain counters that differ between nodes. If a full-text table doesn't store its own
-content, the checksum covers the terms in its index instead.
+of each value, and the raw bytes of invalid UTF-8. An index is only counted. A partial index's
+count is part of its table's digest, and any other index must have one entry for each row. The
+segments of full-text indexes are only read, because they contain counters that differ between
+nodes. If a full-text table doesn't store its own content, the checksum covers the terms in its
+index instead.
 With `cluster=True`, the checksum also covers sessions and the other replicated state.
 
 The work is done in small steps within one read transaction. The caller can stop the computation
@@ -45,7 +46,8 @@ _DIGEST_BYTES: Final = 16
 _INVALID_TEXT: Final = 1
 """The msgpack extension type for text that is not valid UTF-8."""
 
-_INDEXES: Final = "SELECT name, tbl_name FROM sqlite_schema WHERE type = 'index' ORDER BY name"
+_TREES: Final = """SELECT s.name, tbl_name, partial FROM sqlite_schema AS s
+    LEFT JOIN pragma_index_list(tbl_name) AS i ON i.name = s.name WHERE rootpage ORDER BY 1"""
 
 _PAGES: Final = "SELECT pagetype, ncell, pgsize FROM temp.raftsql_pages WHERE name = ?"
 
@@ -142,30 +144,38 @@ def compute(
     for table in schema.virtual.values():
         if table.contents:  # The table is contentless, or has external content.
             tables[f"{table.name}_data"] = _terms_checksum(connection, table.name, on_step)
-    to_count: list[Any] = connection.execute(_INDEXES).fetchall() if indexes else []
-    for index, name in to_count:
-        if name in tables and not name.startswith(INTERNAL_PREFIX):
-            rows, entries = tables[name].rows, _count_entries(connection, index, on_step)
-            if entries != rows:  # The index is partial or damaged.
-                counted = _encoder.encode((tables[name], index, entries))
-                digest = hashlib.blake2b(counted, digest_size=_DIGEST_BYTES).digest()
-                tables[name] = TableChecksum(rows, digest)
+    trees: list[Any] = connection.execute(_TREES).fetchall() if indexes else []
+    for name, table, is_partial in trees:
+        if name in tables:
+            continue
+        entries = _count_entries(connection, name, on_step)
+        if table not in tables or table.startswith(INTERNAL_PREFIX):
+            continue  # It need only be readable, like the segments of a full-text index.
+        if is_partial:
+            counted = _encoder.encode((tables[table], entries))
+            digest = hashlib.blake2b(counted, digest_size=_DIGEST_BYTES).digest()
+            tables[table] = TableChecksum(tables[table].rows, digest)
+        elif entries != (rows := tables[table].rows):
+            raise _corrupted(f"index {name} has {entries} entries, but its table has {rows} rows")
     return Checksum(_schema_digest(connection), tables)
 
 
-def _count_entries(connection: apsw.Connection, index: str, on_step: Callable[[], None]) -> int:
-    """Read every page of an index, and return its number of entries. Raises apsw.CorruptError."""
+def _count_entries(connection: apsw.Connection, tree: str, on_step: Callable[[], None]) -> int:
+    """Walk the pages of a B-tree, and return its number of cells. Raises apsw.CorruptError."""
     connection.execute("CREATE VIRTUAL TABLE IF NOT EXISTS temp.raftsql_pages USING dbstat(main)")
     entries = read_bytes = 0
-    for kind, cells, page_bytes in connection.execute(_PAGES, (index,)):
+    for kind, cells, page_bytes in connection.execute(_PAGES, (tree,)):
         if kind == "corrupted":  # For example, a page of zeros, whose checksum is valid.
-            error = apsw.CorruptError(f"index {index} has a malformed page")
-            raise with_code(error, apsw.SQLITE_CORRUPT)
+            raise _corrupted(f"{tree} has a malformed page")
         entries += cells
         read_bytes += page_bytes
         if read_bytes % STEP_BYTES == 0:
             on_step()
     return entries
+
+
+def _corrupted(problem: str) -> apsw.Error:
+    return with_code(apsw.CorruptError(problem), apsw.SQLITE_CORRUPT)
 
 
 def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:

@@ -18,7 +18,7 @@ A node is *damaged* if a page checksum fails, or if a verification puts it in th
 is known to be wrong, so it fetches a snapshot from a healthy node.
 
 A snapshot has any damage of its source. A node that has installed one is therefore a *copy*, which
-counts toward neither majority until a verification has found it equal to a majority.
+has no vote until a verification finds it equal to a majority, or finds all nodes equal.
 
 `Repair` holds this state. Its driver repeatedly collects the members' statuses, passes them to
 `next_action`, and carries out the result. The driver is `runner.py` in production, and the
@@ -286,7 +286,7 @@ class Repair:
         sources = [peer.node for peer in witnesses if peer.unchecked < index <= peer.applied]
         if 2 * len(sources) <= len(voters):
             return self.wait_for(
-                f"no majority of voters has applied entry {index}, not counting unverified copies."
+                f"no majority of voters has applied entry {index}, not counting unconfirmed copies."
                 " Start any voter that is down, or run `raftsql repair`"
             )
         self._has_source = True

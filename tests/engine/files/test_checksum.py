@@ -224,20 +224,33 @@ def test_ignores_system_tables(tmp_path: Path) -> None:
     assert not checksum.compare(compute_checksum(left), compute_checksum(right))
 
 
-@pytest.mark.parametrize("rows", [0, 1])
-def test_detects_lost_or_zeroed_index_page(tmp_path: Path, rows: int) -> None:
+def root_of(connection: apsw.Connection, name: str) -> int:
+    query = "SELECT rootpage FROM sqlite_schema WHERE name = ?"
+    return int(connection.execute(query, (name,)).get - 1) * PAGE
+
+
+@pytest.mark.parametrize("where", ["", "WHERE a"])
+def test_detects_lost_write_to_index(tmp_path: Path, where: str) -> None:
     path = tmp_path / "left"
-    connection = database(path, "CREATE TABLE dbstat(a UNIQUE)")
-    query = "SELECT rootpage FROM sqlite_schema WHERE name = 'sqlite_autoindex_dbstat_1'"
-    at = (connection.execute(query).get - 1) * PAGE
+    connection = database(path, f"CREATE TABLE dbstat(a); CREATE INDEX i ON dbstat(a) {where}")
+    at = root_of(connection, "i")
     empty = path.read_bytes()[at : at + PAGE]
-    connection.execute("INSERT INTO dbstat SELECT 1 LIMIT ?", (rows,))
+    connection.execute("INSERT INTO dbstat VALUES (0), (1)")
     intact = compute_checksum(connection)
     overwrite(path, at, empty)
-    difference = checksum.compare(intact, compute_checksum(apsw.Connection(str(path))))
-    assert difference.tables == ["dbstat"] * rows
-    overwrite(path, at, bytes(PAGE))
-    with pytest.raises(apsw.CorruptError, match="sqlite_autoindex_dbstat_1"):
+    damaged = apsw.Connection(str(path))
+    if where:
+        assert checksum.compare(intact, compute_checksum(damaged)).tables == ["dbstat"]
+    else:
+        with pytest.raises(apsw.CorruptError, match="index i has 0 entries"):
+            compute_checksum(damaged)
+
+
+@pytest.mark.parametrize("name", ["sqlite_autoindex_unused_1", "words_data", "words_idx"])
+def test_detects_zeroed_page_of_index(tmp_path: Path, name: str) -> None:
+    path = tmp_path / "left"
+    overwrite(path, root_of(database(path, "CREATE TABLE unused(a UNIQUE)"), name), bytes(PAGE))
+    with pytest.raises(apsw.CorruptError):
         compute_checksum(apsw.Connection(str(path)))
 
 
