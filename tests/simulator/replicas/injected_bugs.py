@@ -215,7 +215,7 @@ CHUNK_BUGS: dict[str, Patch] = {
 
 
 def _counts_copies(self: Repair) -> RepairStatus:
-    return _status(self)._replace(unchecked=0)
+    return _status(self)._replace(unchecked=0, is_copy=False)
 
 
 _status = Repair.status
