@@ -24,8 +24,8 @@ FORMAT: Final = 1
 DIGEST_BYTES: Final = 32
 
 CHANGED_BACKUP: Final = (
-    "the file is damaged, or another application has changed it since the backup. Use another copy,"
-    " or `raftsql restore --changed` if the change was intended"
+    "a checksum does not match: the file is damaged, or another application has changed it since"
+    " the backup. Use another copy, or `raftsql restore --changed` if the change was intended"
 )
 
 _PREFIX: Final = b"raftsql backup\n"
