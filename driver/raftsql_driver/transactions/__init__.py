@@ -2,6 +2,7 @@
 
 - `control` decides when a connection's transactions begin and end. Start reading there.
 - `blocks` implements the `transaction()` and `pipeline()` context managers on top of `control`.
+- `open_block` states the rule for what a block contains, and how it ends.
 - `transaction_client` is the protocol for one transaction.
 - `transcript` records a transaction, so that `transaction_client` can replay it after a leader
   change.

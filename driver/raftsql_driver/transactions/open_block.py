@@ -1,92 +1,48 @@
-"""What the driver knows about a `with` block that has not ended yet.
+"""The rule for `with connection.transaction():` and `with connection:`.
 
-A generator can leave a block open while its caller uses the connection. The invariant: a write
-counts as a block's own unless the block's generator is suspended.
+As in psycopg, a block contains every statement that runs while it is open, whichever code runs it.
+A block that ends in order keeps those statements, or undoes them if it has failed.
+
+A block can't end in order if a later block is still open, or if it must not wait for the network,
+because its generator is closed or a signal interrupts it. If such a block is the outermost one or
+contains a write, its transaction is lost. Every block and statement that is still inside then
+raises `TransactionLost`, and after that the connection works again.
+
+`with connection:` has no savepoint. Inside `transaction()`, it therefore can't undo a write without
+losing the transaction. Elsewhere it commits or rolls back whatever is open, as in sqlite3.
 """
 
-import threading
-import weakref
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from types import FrameType
-from typing import Final
-
-_GENERATOR: Final = CO_GENERATOR | CO_ASYNC_GENERATOR
 
 
 class OpenBlock:
-    """One run of `with connection:` or `with connection.transaction():`."""
+    """One run of a block. `TransactionControl` applies the rule to it."""
 
-    number = 0
-    """The block's position among the connection's blocks and writes, or 0 if that is unknown."""
     savepoint: str | None = None
-    """The savepoint's name, an empty string if the block began the transaction, or else None."""
-    last_write = 0
-    """The position of the block's latest write in the open transaction, or 0."""
-    first_guest = 0
-    """The position of the first write that other code has made while the block was suspended."""
-    has_begun = False
-    """Whether a statement in the block's generator has begun the transaction implicitly."""
-    is_shared = False
-    """Whether the transaction may hold the work of code outside the block."""
-    is_over = False
-    """Whether the block's transaction or savepoint has ended while the block was suspended."""
+    """The savepoint's name, an empty string if the block began the transaction, or None for
+    `with connection:`."""
+    earlier_writes = 0
+    """The number of writes that the transaction had when the block began."""
+    own_writes = 0
+    """The number of writes that ran while the block's generator was running.
+
+    Closing a generator raises nothing, so the next statement reports the writes that were undone.
+    That is needless if all were the generator's own, as in a stream whose client has disconnected.
+    """
 
     def __init__(self, frame: FrameType | None = None) -> None:
-        self.thread = threading.get_ident()
-        self.frame = _generator_frame(frame)
-        """The frame of the generator that contains the block, which it doesn't keep alive."""
-        self._generator = self.frame and weakref.ref(self.frame.f_generator)
+        self._generator = _generator_of(frame)
 
-    @property
-    def is_running(self) -> bool:
-        """Whether the block is in a generator that is running."""
-        if self.frame is None or self._generator is None:
-            return False
-        # While `close` is delegated by `yield from`, the generator runs without being on the stack.
-        return self.frame.f_back is not None or getattr(self._generator(), "gi_running", False)
-
-    @property
-    def is_suspended(self) -> bool:
-        """Whether the block is in a generator that waits at a `yield`, and not at an `await`."""
-        if self._generator is None or self.is_running:
-            return False
-        return not getattr(self._generator(), "ag_running", False)
-
-    @property
-    def is_orphaned(self) -> bool:
-        """Whether the block's generator was dropped, or has finished without ending the block."""
-        if self._generator is None or self.is_running:
-            return False
-        return (generator := self._generator()) is None or not getattr(generator, "gi_frame", True)
-
-    def note_write(self, number: int) -> None:
-        self.is_shared |= not self.is_running
-        # A blocking generator that was dropped is being closed, so the write may be its cleanup.
-        is_closing = self.frame and self.frame.f_code.co_flags & CO_GENERATOR and self.is_orphaned
-        if self.is_suspended and not is_closing:
-            self.first_guest = self.first_guest or number
-        else:
-            self.last_write = number
-
-    def note_end(self, *, is_committed: bool) -> None:
-        """Note that the transaction has ended. A block that ends it itself covers the next one."""
-        if self.is_over:
-            return
-        has_work = self.last_write or (self.savepoint == "" and self.first_guest)
-        is_undone = bool(has_work) and not is_committed
-        self.is_over = self.is_suspended and (is_undone or self.savepoint is not None)
-        self.last_write = int(self.is_over and is_undone)  # The block's end must report the loss.
-        self.savepoint, self.first_guest = None, 0
-        self.has_begun = self.is_shared = False
+    def note_write(self) -> None:
+        if self._generator is not None and self._generator.f_back is not None:
+            self.own_writes += 1
 
 
-def _generator_frame(frame: FrameType | None) -> FrameType | None:
+def _generator_of(frame: FrameType | None) -> FrameType | None:
     """Return `frame` if it is a generator's. A `@contextmanager` stands for its user's frame."""
-    caller = frame
-    while caller is not None and caller.f_code.co_flags & _GENERATOR:
-        caller = caller.f_back
-    if caller is frame:
+    if frame is None or not frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
         return None
-    if caller is not None and caller.f_code.co_name in ("__enter__", "__aenter__"):
-        return _generator_frame(caller.f_back)
+    if (caller := frame.f_back) and caller.f_code.co_name in ("__enter__", "__aenter__"):
+        return _generator_of(caller.f_back)
     return frame

@@ -29,12 +29,12 @@ class Run:
 
     modes = MODES
     cluster_type = Memory
-    error_type: type[Exception] = errors.Error
 
     def __init__(self, seed: int) -> None:
         self.mode = self.modes[seed % len(self.modes)]
         self.source = write_program(seed, self.mode, is_async=isinstance(self, AsyncRun))
-        self.cluster, self.history = self.cluster_type(seed), History()
+        self.cluster = self.cluster_type(seed)
+        self.history = History(imitates_sqlite3=self.mode == "redirect")
         self._generators: dict[int, Any] = {}
         self._problems: list[str] = []
         self._options = _OPTIONS.get(self.mode, {})
@@ -48,7 +48,8 @@ class Run:
     def caught(self) -> Iterator[None]:
         try:
             yield
-        except Failure, self.error_type:
+        except (Failure, errors.Error) as error:
+            self.history.note_error(error)
             self.history.last_error = next(self.history.clock)
 
     def _check_leftover(self, connection: Any) -> None:
@@ -105,6 +106,7 @@ class Run:
 
     def _elsewhere(self, end: Callable[[int], Any], number: int) -> Any:
         if number in self._generators:
+            self.history.may_raise |= end == self.finish  # `check_same_thread` rejects it.
             thread = Thread(target=self.caught()(end), args=[number])
             thread.start()
             thread.join()
@@ -177,7 +179,7 @@ def failures(kind: type[Run], seeds: range) -> Iterator[str]:
             run = kind(seed)
             try:
                 problems = runner.run(run.run()) if kind is AsyncRun else run.run()
-            except kind.error_type as error:
+            except errors.Error as error:
                 problems = [f"the connection does not work afterward: {error!r}"]
             if problems:
                 yield f"{run.mode}, seed {seed}: {'; '.join(problems)}\n{run.source}"

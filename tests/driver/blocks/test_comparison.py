@@ -1,0 +1,121 @@
+"""Blocks behave as in psycopg, and `with connection:` as in sqlite3, with the listed exceptions.
+
+psycopg's outcomes are recorded by `comparison.reference`. sqlite3 runs here.
+"""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import pytest
+
+import raftsql
+from raftsql_driver.redirect import connection as redirected
+from tests.driver.blocks.comparison import frameworks
+from tests.driver.blocks.comparison.drivers import Driver, Outcome
+from tests.driver.blocks.comparison.programs import FOR_PSYCOPG, FOR_SQLITE3, Program
+from tests.driver.blocks.comparison.reference import recorded
+from tests.driver.fake import FakeServer
+from tests.support.nodes import Nodes
+
+FAILS: Final = Outcome(raises=True, rows=[])
+
+REPORTS_LOSS: Final = FAILS, "the other driver silently loses a write that has returned"
+
+CANNOT_WAIT: Final = FAILS, "a closed generator can't wait for the rollback of its savepoint"
+
+CANNOT_KNOW: Final = FAILS, "a closed generator can't tell whether its consumer has failed or left"
+
+FROM_PSYCOPG: Final = {
+    "write_after_async_break": REPORTS_LOSS,
+    "write_after_nested_async_break": REPORTS_LOSS,
+    "commit_after_async_break": REPORTS_LOSS,
+    "consumer_writes_and_breaks": REPORTS_LOSS,
+    "consumer_writes_and_breaks_from_nested_reader": REPORTS_LOSS,
+    "break_from_nested_open_batch": CANNOT_WAIT,
+    "nested_generator_writes_through_greenlet": CANNOT_WAIT,
+    "consumer_writes_and_fails": CANNOT_KNOW,
+    "writer_finishes_in_other_thread": (FAILS, "`check_same_thread` is on, as in sqlite3"),
+    "pipeline_of_generator_fails": (Outcome(False, []), "a failed pipeline discards its queue"),
+    "reader_outlives_loan": (Outcome(False, []), "no block contains a write"),
+    "consumer_zips_readers": (Outcome(False, [1]), "no block contains a write until the last one"),
+}
+"""The driver's outcome and the reason for it, where it differs from psycopg's."""
+
+FROM_SQLITE3: Final = {
+    "consumer_breaks_from_nested_reader": REPORTS_LOSS,
+    "consumer_writes_and_breaks": REPORTS_LOSS,
+    "consumer_writes_and_breaks_from_nested_reader": REPORTS_LOSS,
+    "consumer_writes_and_fails": CANNOT_KNOW,
+}
+"""The same for the redirect and sqlite3."""
+
+
+def cases(programs: dict[str, Program]) -> list[Any]:
+    """Return each program with its kind of node. The fake one can't overlap transactions."""
+    return [
+        pytest.param(name, "real_url", marks=pytest.mark.e2e, id=name)
+        if program.__module__ == frameworks.__name__
+        else pytest.param(name, "fake_url", id=name)
+        for name, program in programs.items()
+    ]
+
+
+def check(outcome: Outcome, reference: Outcome, difference: tuple[Outcome, str] | None) -> None:
+    if difference is None:
+        assert outcome == reference
+    else:
+        assert outcome == difference[0] != reference
+        has_only_reference_failed = reference.raises and not outcome.raises
+        assert set(outcome.rows) <= set(reference.rows) or has_only_reference_failed
+
+
+@pytest.fixture
+def fake_url(server: FakeServer) -> str:
+    server.query("CREATE TABLE t(a)")
+    return server.url
+
+
+@pytest.fixture(scope="module")
+def real_url() -> Iterator[str]:
+    for framework in "fastapi", "flask", "gevent", "sqlalchemy":
+        pytest.importorskip(framework)
+    with Nodes(1) as nodes:
+        with closing(raftsql.connect(nodes.url)) as connection:
+            connection.execute("CREATE TABLE t(a)")
+        yield nodes.url
+
+
+@pytest.fixture
+def url(request: pytest.FixtureRequest) -> Any:
+    return request.getfixturevalue(request.param)
+
+
+@pytest.mark.parametrize(("name", "url"), cases(FOR_PSYCOPG), indirect=["url"])
+def test_driver_matches_psycopg(name: str, url: str) -> None:
+    outcome = Driver(raftsql, url, pools=raftsql).run(FOR_PSYCOPG[name])
+    check(outcome, recorded("psycopg", name), FROM_PSYCOPG.get(name))
+
+
+def run_on_sqlite3(directory: Path, name: str) -> Outcome:
+    with closing(sqlite3.connect(path := directory / "plain.db")) as connection:
+        connection.execute("CREATE TABLE t(a)")
+    return Driver(sqlite3, str(path)).run(FOR_SQLITE3[name])
+
+
+@pytest.mark.parametrize(("name", "url"), cases(FOR_SQLITE3), indirect=["url"])
+def test_redirect_matches_sqlite3(url: str, tmp_path: Path, name: str) -> None:
+    connect = partial(redirected.connect, redirected.RedirectTarget(url))
+    module = SimpleNamespace(**vars(sqlite3) | {"connect": connect})
+    outcome = Driver(module, str(tmp_path / "app.db")).run(FOR_SQLITE3[name])
+    check(outcome, run_on_sqlite3(tmp_path, name), FROM_SQLITE3.get(name))
+
+
+@pytest.mark.parametrize("name", sorted(FOR_SQLITE3.keys() - FOR_PSYCOPG.keys()))
+def test_with_connection_matches_sqlite3(fake_url: str, tmp_path: Path, name: str) -> None:
+    outcome = Driver(raftsql, fake_url).run(FOR_SQLITE3[name])
+    check(outcome, run_on_sqlite3(tmp_path, name), FROM_SQLITE3.get(name))
