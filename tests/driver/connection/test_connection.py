@@ -819,3 +819,11 @@ def test_lastrowid_is_not_that_of_another_thread(
     record = table._state.record
     monkeypatch.setattr(table._state, "record", record_and_switch)
     assert table.execute("INSERT INTO t VALUES(1, 'this thread')").lastrowid == 1
+
+
+def test_busy_timeout_never_lowers_timeout(connection: Connection) -> None:
+    connection.timeout = 30
+    assert connection.execute("PRAGMA busy_timeout = 5000").fetchall() == [(5000,)]
+    assert connection.timeout == 30
+    connection.execute("PRAGMA busy_timeout = 40000")
+    assert connection.timeout == 40
