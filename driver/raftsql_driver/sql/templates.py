@@ -13,6 +13,7 @@ The formats `i`, `l` and `q` follow psycopg. A trailing comma applies a format t
 collection.
 """
 
+import array
 import math
 import re
 from collections.abc import Collection, Mapping
@@ -22,9 +23,9 @@ from string.templatelib import Template
 from typing import Any, Final, NamedTuple
 
 from raftsql_common import tokens
-from raftsql_driver.errors import InvalidType, ProgrammingError, describe_type
+from raftsql_driver.errors import Error, InvalidType, ProgrammingError, describe_type
 from raftsql_driver.sql import conversion
-from raftsql_driver.sql.conversion import Parameters, PrepareProtocol
+from raftsql_driver.sql.conversion import NATIVE_TYPES, Parameters, PrepareProtocol
 from raftsql_driver.sql.statements import MAX_CACHED_LENGTH, numbered_parameters
 
 _FORMATS: Final = ("", "i", "l", "q")
@@ -40,8 +41,16 @@ _BEFORE_OPERAND: Final = tokens.words(
 
 _NOT_IN_SQL: Final = re.compile("[\0\ud800-\udfff]")
 
-_CONTAINERS: Final = frozenset({list, tuple, set, frozenset, range, Template})
+_CONTAINERS: Final = frozenset({list, tuple, set, frozenset, range, array.array, Template})
 """The types that are mistaken for a single value if their format is forgotten."""
+
+_OPENS_LIST: Final = re.compile(r"\bIN\s*\(\s*\Z", re.IGNORECASE)
+
+_PARAMETER_IN_SCHEMA: Final = re.compile(
+    "parameters are not allowed|cannot use variables|is not constant|number of bindings"
+)
+"""SQLite's errors for a parameter in a view, a trigger, a default and a virtual table. Unlike its
+other errors for a misplaced parameter, they have no position."""
 
 
 class _Field(NamedTuple):
@@ -68,7 +77,7 @@ def expand(template: Template, given: Parameters | None) -> tuple[str, Parameter
     """Return a statement's SQL and parameters. `given` are the call's separate parameters."""
     layout, values = _layout_of(template), template.values
     is_given = given is not None and length_hint(given, 1) > 0
-    if layout.fixed_sql and not is_given and _CONTAINERS.isdisjoint(map(type, values)):
+    if layout.fixed_sql and not is_given and NATIVE_TYPES.issuperset(map(type, values)):
         return layout.fixed_sql, values
     builder = _Builder(layout, values)
     if builder.parameter is None:
@@ -86,6 +95,16 @@ def expand_without_parameters(template: Template, method: str) -> str:
         problem = f"{method}() takes no parameters from a template"
         raise _invalid(name, f"{problem}; write {{{name}:l}} for a literal, or call execute()")
     return "".join(builder.parts)
+
+
+def explain(error: Error, sql: str) -> None:
+    """Add a hint to the error of an expanded template, if SQLite has rejected a parameter."""
+    is_at_parameter = sql[: error.position + 1].rstrip(" (.").endswith("?")
+    if is_at_parameter or ("?" in sql and _PARAMETER_IN_SCHEMA.search(str(error))):
+        error.args = (
+            f"{str(error).removesuffix('.')}; in a template, {{value}} becomes the parameter ?, so"
+            " write {value:i} for a name or {value:l} for a literal",
+        )
 
 
 def unsupported(interface: str) -> InvalidType:
@@ -120,10 +139,12 @@ class _Builder:
         # An iterator would silently be empty if the template ran again.
         if not isinstance(value, Collection) or isinstance(value, (str, bytes, bytearray, Mapping)):
             raise _invalid(field.expression, f"it is {describe_type(value)}; pass a list of items")
+        if _is_array(value) and len(getattr(value, "shape", ())) > 1:
+            raise _invalid(field.expression, "it has rows and columns; pass one column")
         items = list(value)
         if not items and not field.is_in_parentheses:
             raise _invalid(field.expression, "it is empty; pass at least one item")
-        if not field.format and _CONTAINERS.isdisjoint(map(type, items)):
+        if not field.format and NATIVE_TYPES.issuperset(map(type, items)):
             self.values += items
             self.parts.append(", ".join("?" * len(items)))
             return
@@ -139,9 +160,11 @@ class _Builder:
                 hint = 'write SQL as a template, such as t"DESC"'
                 raise _invalid(name, f":q needs a template, not {describe_type(value)}; {hint}")
             self._add_template(_layout_of(value), value.values)
-        elif kind in _CONTAINERS and (kind, PrepareProtocol) not in conversion.adapters:
+        elif self._has_items(field, value) and (kind, PrepareProtocol) not in conversion.adapters:
             spec = "q" if kind is Template else f"{field.format},"
             hint = "pass single values" if field.is_collection else f"write {{{name}:{spec}}}"
+            if hasattr(value, "tobytes"):
+                hint += ", or call tobytes() for a blob"
             raise _invalid(name, f"{describe_type(value)} is not a single value; {hint}")
         elif not field.format:
             self.values.append(value)
@@ -154,6 +177,12 @@ class _Builder:
                 raise _invalid(name, "its sign could be a subtraction; put it in parentheses")
             self.parts.append(literal)
 
+    def _has_items(self, field: _Field, value: Any) -> bool:
+        """Return whether a value is a collection. A vector is one value, except in `IN (...)`."""
+        if conversion.is_numpy_vector(value):
+            return not field.is_collection and bool(_OPENS_LIST.search(self.parts[-1]))
+        return type(value) in _CONTAINERS or _is_array(value)
+
     def _expects_operand(self) -> bool:
         for part in reversed(self.parts):
             for last in tokens.tokenize(part)[-1:]:
@@ -161,6 +190,11 @@ class _Builder:
                     return last.key != ")"
                 return last.kind is tokens.WORD and last.key in _BEFORE_OPERAND
         return False
+
+
+def _is_array(value: Any) -> bool:
+    """Return whether a value is an array or a data frame. NumPy's scalars have an empty shape."""
+    return hasattr(type(value), "__array__") and getattr(value, "shape", None) != ()
 
 
 def _name(expression: str, value: Any) -> str:

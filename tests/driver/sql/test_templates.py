@@ -262,6 +262,38 @@ def test_parameter_in_pragma_fails_and_changes_no_setting(connection: Connection
     assert connection.execute("PRAGMA foreign_keys").fetchall() == [(1,)]
 
 
+@pytest.mark.parametrize(
+    "template",
+    [
+        t"SELECT * FROM {x}",
+        t"SELECT {x}.a FROM t",
+        t"CREATE TABLE u(a DEFAULT {n})",
+        t"CREATE TABLE u(a DEFAULT ({n}))",
+        t"CREATE INDEX i ON t(a) WHERE a > {n}",
+        t"CREATE VIEW v AS SELECT {n}",
+        t"CREATE TRIGGER g DELETE ON t BEGIN SELECT {n}; END",
+        t"PRAGMA user_version = {n}",
+    ],
+)
+def test_error_names_forgotten_format(table: Connection, template: Template) -> None:
+    with pytest.raises(OperationalError, match=r"\{value:i\}.*\{value:l\}"):
+        table.execute(template)
+
+
+async def test_async_error_names_forgotten_format(aconnection: AsyncConnection) -> None:
+    with pytest.raises(OperationalError, match=r"\{value:i\}"):
+        await aconnection.execute(t"SELECT * FROM {x}")
+
+
+@pytest.mark.parametrize(
+    "sql", [t"SELECT {x} FROM nowhere", t"SELECT {x} AS a b", "SELECT * FROM ?"]
+)
+def test_other_errors_do_not_mention_formats(connection: Connection, sql: Any) -> None:
+    with pytest.raises(OperationalError) as caught:
+        connection.execute(sql)
+    assert "template" not in str(caught.value)
+
+
 def test_adapter_may_make_a_list_one_value(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
