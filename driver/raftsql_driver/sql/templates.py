@@ -97,7 +97,7 @@ def expand_without_parameters(template: Template, method: str) -> str:
     return "".join(builder.parts)
 
 
-def explain(error: Error, sql: str) -> None:
+def add_format_hint(error: Error, sql: str) -> None:
     """Add a hint to the error of an expanded template, if SQLite has rejected a parameter."""
     is_at_parameter = sql[: error.position + 1].rstrip(" (.").endswith("?")
     if is_at_parameter or ("?" in sql and _PARAMETER_IN_SCHEMA.search(str(error))):
@@ -166,6 +166,8 @@ class _Builder:
             if hasattr(value, "tobytes"):
                 hint += ", or call tobytes() for a blob"
             raise _invalid(name, f"{describe_type(value)} is not a single value; {hint}")
+        elif _is_raw_scalar(value) and (kind, PrepareProtocol) not in conversion.adapters:
+            raise _invalid(name, f"{describe_type(value)} would become a blob; convert it first")
         elif not field.format:
             self.values.append(value)
             self.parts.append("?")
@@ -195,6 +197,11 @@ class _Builder:
 def _is_array(value: Any) -> bool:
     """Return whether a value is an array or a data frame. NumPy's scalars have an empty shape."""
     return hasattr(type(value), "__array__") and getattr(value, "shape", None) != ()
+
+
+def _is_raw_scalar(value: Any) -> bool:
+    """Return whether a value is a NumPy date, duration or record, for which SQLite has no type."""
+    return getattr(getattr(value, "dtype", None), "kind", "") in ("M", "m", "V")
 
 
 def _name(expression: str, value: Any) -> str:

@@ -25,13 +25,17 @@ def frame(library: str) -> Any:
         (lambda: numpy.array([1, 2], "float32"), "", "{value:,}"),
         (lambda: array.array("q", [1, 2]), "", "{value:,}"),
         (lambda: [numpy.array([1, 2])], ",", "single values"),
+        (lambda: numpy.array(["2020-01-02"], "datetime64[D]"), ",", "become a blob"),
+        (lambda: numpy.array([(1,)], [("a", int)]), ",", "become a blob"),
         (lambda: numpy.array([[1], [2]]), ",", "one column"),
         pytest.param(lambda: frame("pandas")["a"], "", "{value:,}", marks=pytest.mark.slow),
         pytest.param(lambda: frame("pandas"), ",", "column", marks=pytest.mark.slow),
         pytest.param(lambda: frame("polars"), ",", "column", marks=pytest.mark.slow),
     ],
 )
-def test_rejects_array_that_is_no_list(make: Callable[[], Any], spec: str, keyword: str) -> None:
+def test_rejects_array_that_would_become_blobs_or_names(
+    make: Callable[[], Any], spec: str, keyword: str
+) -> None:
     with pytest.raises(ProgrammingError, match=keyword):
         expand(t"DELETE FROM t WHERE a NOT IN (" + field(make(), spec) + t")", None)
 
