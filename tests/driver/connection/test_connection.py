@@ -827,3 +827,5 @@ def test_busy_timeout_never_lowers_timeout(connection: Connection) -> None:
     assert connection.timeout == 30
     connection.execute("PRAGMA busy_timeout = 40000")
     assert connection.timeout == 40
+    connection.execute("PRAGMA busy_timeout = 0")
+    assert connection.timeout == 30

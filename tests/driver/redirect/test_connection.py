@@ -110,14 +110,14 @@ def test_calls_that_bypass_the_driver_fail(server: FakeServer) -> None:
         redirected.connect(target, "app.db", factory=lambda *_, **__: None)
 
 
-def test_busy_timeout_never_lowers_timeout(server: FakeServer) -> None:
+def test_busy_timeout_cannot_reduce_timeout_of_url(server: FakeServer) -> None:
     target = redirected.RedirectTarget(f"{server.url}?timeout=30")
     with closing(redirected.connect(target, "app.db", timeout=0.1)) as connection:
         assert connection.timeout == 30
         connection.execute("PRAGMA busy_timeout = 40000")
         assert connection.timeout == 40
         connection.execute("PRAGMA busy_timeout = 0")
-        assert connection.timeout == 40
+        assert connection.timeout == 30
 
 
 def test_read_only_connection_rejects_writes(server: FakeServer, table: Any) -> None:
