@@ -5,11 +5,15 @@ A block that ends in order keeps those statements, or undoes them if it has fail
 
 A block can't end in order if a later block is still open, or if it must not wait for the network,
 because its generator is closed or a signal interrupts it. If such a block is the outermost one or
-contains a write, its transaction is lost. Every block and statement that is still inside then
-raises `TransactionLost`, and after that the connection works again.
+contains a write, its transaction is lost. Every block and statement that is still inside raises
+`TransactionLost`. Once those blocks have ended, the connection works again.
+
+Closing a generator raises nothing, so the next statement reports the loss. It doesn't if only the
+generator has written, as in a stream whose client has disconnected.
 
 `with connection:` has no savepoint. Inside `transaction()`, it therefore can't undo a write without
-losing the transaction. Elsewhere it commits or rolls back whatever is open, as in sqlite3.
+losing the transaction. Elsewhere it commits or rolls back whatever is open, as in sqlite3. It may
+even end before a later `with connection:`, unless that one's generator has written.
 """
 
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
@@ -22,21 +26,29 @@ class OpenBlock:
     savepoint: str | None = None
     """The savepoint's name, an empty string if the block began the transaction, or None for
     `with connection:`."""
+    has_joined = True
+    """Whether the transaction belongs to code outside the block. A proxy hides the block's start,
+    so this is the default."""
     earlier_writes = 0
     """The number of writes that the transaction had when the block began."""
-    own_writes = 0
-    """The number of writes that ran while the block's generator was running.
-
-    Closing a generator raises nothing, so the next statement reports the writes that were undone.
-    That is needless if all were the generator's own, as in a stream whose client has disconnected.
-    """
+    has_generator_written = False
+    """Whether a write has run while the block's generator was running."""
+    has_consumer_written = False
+    """Whether any other write has run inside the block."""
 
     def __init__(self, frame: FrameType | None = None) -> None:
         self._generator = _generator_of(frame)
 
     def note_write(self) -> None:
         if self._generator is not None and self._generator.f_back is not None:
-            self.own_writes += 1
+            self.has_generator_written = True
+        else:
+            self.has_consumer_written = True
+
+    def note_end_of_transaction(self) -> None:
+        """Make the block end the next transaction, because code inside it has ended this one."""
+        self.savepoint, self.earlier_writes = None, 0
+        self.has_joined = self.has_generator_written = self.has_consumer_written = False
 
 
 def _generator_of(frame: FrameType | None) -> FrameType | None:

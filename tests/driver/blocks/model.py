@@ -106,7 +106,7 @@ class Run:
 
     def _elsewhere(self, end: Callable[[int], Any], number: int) -> Any:
         if number in self._generators:
-            self.history.may_raise |= end == self.finish  # `check_same_thread` rejects it.
+            self.history.is_error_justified |= end == self.finish  # `check_same_thread` rejects it.
             thread = Thread(target=self.caught()(end), args=[number])
             thread.start()
             thread.join()

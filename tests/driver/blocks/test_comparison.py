@@ -17,7 +17,7 @@ import raftsql
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.blocks.comparison import frameworks
 from tests.driver.blocks.comparison.drivers import Driver, Outcome
-from tests.driver.blocks.comparison.programs import FOR_PSYCOPG, FOR_SQLITE3, Program
+from tests.driver.blocks.comparison.programs import PSYCOPG_PROGRAMS, SQLITE3_PROGRAMS, Program
 from tests.driver.blocks.comparison.reference import recorded
 from tests.driver.fake import FakeServer
 from tests.support.nodes import Nodes
@@ -30,7 +30,7 @@ CANNOT_WAIT: Final = FAILS, "a closed generator can't wait for the rollback of i
 
 CANNOT_KNOW: Final = FAILS, "a closed generator can't tell whether its consumer has failed or left"
 
-FROM_PSYCOPG: Final = {
+PSYCOPG_DIFFERENCES: Final = {
     "write_after_async_break": REPORTS_LOSS,
     "write_after_nested_async_break": REPORTS_LOSS,
     "commit_after_async_break": REPORTS_LOSS,
@@ -46,7 +46,7 @@ FROM_PSYCOPG: Final = {
 }
 """The driver's outcome and the reason for it, where it differs from psycopg's."""
 
-FROM_SQLITE3: Final = {
+SQLITE3_DIFFERENCES: Final = {
     "consumer_breaks_from_nested_reader": REPORTS_LOSS,
     "consumer_writes_and_breaks": REPORTS_LOSS,
     "consumer_writes_and_breaks_from_nested_reader": REPORTS_LOSS,
@@ -70,8 +70,13 @@ def check(outcome: Outcome, reference: Outcome, difference: tuple[Outcome, str] 
         assert outcome == reference
     else:
         assert outcome == difference[0] != reference
-        has_only_reference_failed = reference.raises and not outcome.raises
-        assert set(outcome.rows) <= set(reference.rows) or has_only_reference_failed
+
+
+@pytest.mark.parametrize("name", PSYCOPG_DIFFERENCES)
+def test_difference_keeps_no_write_that_psycopg_has_undone(name: str) -> None:
+    """If only psycopg raises, the rest of the program may store further rows."""
+    (raises, rows), reference = PSYCOPG_DIFFERENCES[name][0], recorded("psycopg", name)
+    assert set(rows) <= set(reference.rows) or (reference.raises and not raises)
 
 
 @pytest.fixture
@@ -95,27 +100,27 @@ def url(request: pytest.FixtureRequest) -> Any:
     return request.getfixturevalue(request.param)
 
 
-@pytest.mark.parametrize(("name", "url"), cases(FOR_PSYCOPG), indirect=["url"])
+@pytest.mark.parametrize(("name", "url"), cases(PSYCOPG_PROGRAMS), indirect=["url"])
 def test_driver_matches_psycopg(name: str, url: str) -> None:
-    outcome = Driver(raftsql, url, pools=raftsql).run(FOR_PSYCOPG[name])
-    check(outcome, recorded("psycopg", name), FROM_PSYCOPG.get(name))
+    outcome = Driver(raftsql, url, pools=raftsql).run(PSYCOPG_PROGRAMS[name])
+    check(outcome, recorded("psycopg", name), PSYCOPG_DIFFERENCES.get(name))
 
 
 def run_on_sqlite3(directory: Path, name: str) -> Outcome:
     with closing(sqlite3.connect(path := directory / "plain.db")) as connection:
         connection.execute("CREATE TABLE t(a)")
-    return Driver(sqlite3, str(path)).run(FOR_SQLITE3[name])
+    return Driver(sqlite3, str(path)).run(SQLITE3_PROGRAMS[name])
 
 
-@pytest.mark.parametrize(("name", "url"), cases(FOR_SQLITE3), indirect=["url"])
+@pytest.mark.parametrize(("name", "url"), cases(SQLITE3_PROGRAMS), indirect=["url"])
 def test_redirect_matches_sqlite3(url: str, tmp_path: Path, name: str) -> None:
     connect = partial(redirected.connect, redirected.RedirectTarget(url))
     module = SimpleNamespace(**vars(sqlite3) | {"connect": connect})
-    outcome = Driver(module, str(tmp_path / "app.db")).run(FOR_SQLITE3[name])
-    check(outcome, run_on_sqlite3(tmp_path, name), FROM_SQLITE3.get(name))
+    outcome = Driver(module, str(tmp_path / "app.db")).run(SQLITE3_PROGRAMS[name])
+    check(outcome, run_on_sqlite3(tmp_path, name), SQLITE3_DIFFERENCES.get(name))
 
 
-@pytest.mark.parametrize("name", sorted(FOR_SQLITE3.keys() - FOR_PSYCOPG.keys()))
+@pytest.mark.parametrize("name", sorted(SQLITE3_PROGRAMS.keys() - PSYCOPG_PROGRAMS.keys()))
 def test_with_connection_matches_sqlite3(fake_url: str, tmp_path: Path, name: str) -> None:
-    outcome = Driver(raftsql, fake_url).run(FOR_SQLITE3[name])
-    check(outcome, run_on_sqlite3(tmp_path, name), FROM_SQLITE3.get(name))
+    outcome = Driver(raftsql, fake_url).run(SQLITE3_PROGRAMS[name])
+    check(outcome, run_on_sqlite3(tmp_path, name), SQLITE3_DIFFERENCES.get(name))

@@ -22,18 +22,18 @@ from tests.support.interrupts import Failure
 
 type Program = Callable[[Driver], Any]
 
-FOR_PSYCOPG: Final[dict[str, Program]] = {}
-FOR_SQLITE3: Final[dict[str, Program]] = {}
+PSYCOPG_PROGRAMS: Final[dict[str, Program]] = {}
+SQLITE3_PROGRAMS: Final[dict[str, Program]] = {}
 
 THREE_ROWS: Final = "SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3"
 
 
 def for_psycopg(program: Program) -> Program:
-    return FOR_PSYCOPG.setdefault(program.__name__, program)
+    return PSYCOPG_PROGRAMS.setdefault(program.__name__, program)
 
 
 def for_sqlite3(program: Program) -> Program:
-    return FOR_SQLITE3.setdefault(program.__name__, program)
+    return SQLITE3_PROGRAMS.setdefault(program.__name__, program)
 
 
 def for_both(program: Program) -> Program:

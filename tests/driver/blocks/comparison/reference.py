@@ -40,7 +40,7 @@ def record(url: str) -> dict[str, Any]:
         }
         connection.execute("CREATE TABLE t(a integer)")
         try:
-            for name, program in programs.FOR_PSYCOPG.items():
+            for name, program in programs.PSYCOPG_PROGRAMS.items():
                 results[f"psycopg: {name}"] = driver.run(program)
             for name in atomic.PROGRAMS:
                 results[f"Django: {name}"] = atomic.run(name)
