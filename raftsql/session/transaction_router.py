@@ -8,6 +8,9 @@ a transaction is in one of three states:
 - Unknown: the transaction never began here, or has ended. A COMMIT with a session may be the retry
   of one that succeeded, so its outcome is looked up through the log.
 
+A ROLLBACK frees the write lock at once. Its response waits for the commits that the transaction has
+seen, or else the client's next read could miss them.
+
 A transaction is charged to its user's quota until the stream forgets it: at a ROLLBACK, at the
 response to a COMMIT that has ended it, or when the stream closes.
 """
@@ -101,6 +104,9 @@ class TransactionRouter:
         self.forwarded: set[int] = set()
         self._charges: dict[int, tuple[Quota, int]] = {}
         """The quota and the size of the charge for each local or forwarded transaction."""
+        self._seen_index = 0
+        """The highest `seen_index` of the transactions that were forgotten at their COMMIT. If that
+        has failed, a ROLLBACK follows."""
 
     def __contains__(self, number: int) -> bool:
         return number in self._local or number in self.forwarded
@@ -207,6 +213,7 @@ class TransactionRouter:
     def _forget_if_ended(self, number: int) -> None:
         transaction = self._local.get(number)
         if transaction is not None and transaction.has_ended:
+            self._seen_index = max(self._seen_index, transaction.seen_index)
             self.forget(number)
 
     def _execute(
@@ -297,8 +304,21 @@ class TransactionRouter:
             self._database.write(write)
 
     def rollback(self, rollback: frames.Rollback) -> None:
-        self._roll_back(rollback.transaction, revoke=rollback.revoke)
-        self._requests.respond(rollback.id, NOTHING)
+        number, requests = rollback.transaction, self._requests
+        if number in self.forwarded:
+            requests.check_unused(rollback.id)
+            requests.size = REQUEST_BYTES  # This replaces the transaction's charge, so it fits.
+            if self._forward(rollback):
+                self.forget(number)
+                return
+        index = self._local[number].seen_index if number in self._local else self._seen_index
+        self._roll_back(number, revoke=rollback.revoke)
+
+        def respond() -> None:
+            requests.respond(rollback.id, NOTHING, min(index, self._database.log.committed_index))
+
+        if not self._database.wait_for_commit(index, respond):
+            respond()
 
     def _roll_back(self, number: int, *, revoke: bool) -> None:
         """Roll back and forget a transaction, if it exists. See `Rollback.revoke`."""

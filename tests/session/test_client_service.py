@@ -448,7 +448,8 @@ class FakeUpstream:
     def __init__(self) -> None:
         self.sent: list[Any] = []
 
-    def forward(self, frame: Any, client: Any) -> None:
+    def forward(self, frame: Any, client: Any, *, expects_response: bool) -> None:
+        assert not expects_response
         self.sent.append(frame)
 
     def close(self) -> None:

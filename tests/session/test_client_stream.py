@@ -487,10 +487,20 @@ def test_rollback_is_logged_only_to_revoke_a_claim(harness: StreamHarness, revok
     assert is_superseded(harness.stage.node.log, begun.claim) == revoke
 
 
-def test_forwarded_rollback_gets_one_response(follower: StreamHarness) -> None:
+def test_only_the_leader_confirms_a_forwarded_rollback(follower: StreamHarness) -> None:
     follower.send(follower.run("BEGIN", transaction=3, begin=Begin.DEFERRED))
-    assert decode_response(follower.request(Rollback(9, 3))) == Done(0, 0)
-    assert follower.service.forwarded[1:] == [Rollback(0, 3)], "ID 0 expects no response"
+    assert follower.send(Rollback(9, 3)) == []
+    assert follower.service.forwarded[1:] == [Rollback(9, 3)]
+    assert 3 not in follower.stream.transactions
+    confirmation = frames.Result(9, msgspec.Raw(encode(Done(0, 0))), 7)
+    follower.stream.relay(9, confirmation, Mock())
+    assert follower.received() == [confirmation]
+
+
+def test_forwarded_rollback_cannot_replace_an_open_request(follower: StreamHarness) -> None:
+    begin = follower.run("BEGIN", transaction=3, begin=Begin.DEFERRED)
+    follower.send(begin)
+    assert follower.request(Rollback(begin.id, 3)).error_code == ErrorCode.BAD_REQUEST
 
 
 def test_forgets_forwarded_transaction_ended_by_sql(follower: StreamHarness) -> None:

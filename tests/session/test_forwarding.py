@@ -262,8 +262,11 @@ async def test_can_roll_back_after_failed_commit(start: Start, is_rejected: bool
     leader.send(result(begun.id), response)
     await client.wait_for_responses(2)
     assert not client.ended
-    upstream.forward(frames.Rollback(0, 5), client)
-    assert (await leader.wait_for_frames(4))[-1].transaction == begun.transaction
+    upstream.forward(frames.Rollback(3, 5), client)
+    rollback = (await leader.wait_for_frames(4))[-1]
+    assert rollback.transaction == begun.transaction
+    leader.send(result(rollback.id))
+    assert (await client.wait_for_responses(3))[-1] == (3, result(3))
 
 
 @pytest.mark.parametrize("reporter", ["leader", "follower"])
@@ -317,7 +320,7 @@ async def test_requests_in_flight_have_unknown_outcome_after_disconnect(
     leader, upstream = await start()
     client = FakeClient()
     upstream.forward(run(1), client)  # type: ignore[arg-type]
-    upstream.forward(frames.Rollback(0, 9), client)  # type: ignore[arg-type]
+    upstream.forward(frames.Rollback(0, 9), cast(Any, client), expects_response=False)
     await leader.wait_for_frames(3)
     upstream.forward(frames.Cancel(1), client)  # type: ignore[arg-type]
     if end == "closed":

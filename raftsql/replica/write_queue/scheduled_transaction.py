@@ -238,6 +238,8 @@ class ScheduledTransaction:
         """The transaction's claim, once it keeps the write lock. See `claims.py`."""
         self.clock_ms = 0
         """The time that the latest statement on the writer connection has seen, or 0."""
+        self.seen_index = 0
+        """The last log index whose changes a result from the writer connection has shown, or 0."""
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
@@ -799,6 +801,7 @@ class ScheduledTransaction:
             return
         request = self._requests.popleft()
         self.has_responded = True
+        self.seen_index = self._commits.last_change
         if self.claim is None and self._lock.holder is self and not self._releases_lock:
             self.claim = Claim(self._proposer.term, self._node.log.last.index)
         if self._engine_transaction is not None:
