@@ -301,8 +301,7 @@ EVENTS = [
     Event("restart", "A rolling restart", _routine(_rolling_restart)),
     Event("update", "After an `UPDATE` of 0.5 GB",
           lambda site: _after(site, _update(site, 500)),
-          exception="Reads wait for the commit, which is slow if the write happens to share"
-          " a batch with an earlier one."),
+          exception="Reads wait for the commit, longest if the write changes an index."),
     Event("index", "After `CREATE INDEX` of 0.5 GB",
           lambda site: _after(site, _index(site, 500)),
           exception="Reads wait for a commit that doesn't fit in memory. Writes are slow"

@@ -31,8 +31,8 @@ ABANDONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "interrupted")
 error is not stored in the Raft log, so a retry executes the write again."""
 
 POSTPONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "postponed")
-"""The error that a `Check` returns if a statement takes too long to overlap earlier commits. The
-client never sees it, and any other error from the `Check` replaces it."""
+"""The error that a `Check` returns if a statement takes too long to overlap earlier commits, or to
+share their batch. The client never sees it, and any other error from the `Check` replaces it."""
 
 OUT_OF_MEMORY: Final = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
 
