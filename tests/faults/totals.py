@@ -9,7 +9,7 @@ from tests.faults.results import FaultImpact, Result, inline_share, longest_of
 MIN_INLINE_SHARE = 0.15
 """Minimum fraction of the writes that must take the inline path. A slow job turns that path off for
 ten seconds, so the runs on an overloaded machine would test little more than the slow path.
-The workloads also send scripts and fire triggers, which can never run inline."""
+The workloads also send scripts, which can never run inline."""
 
 
 class Totals:
