@@ -104,7 +104,7 @@ class TransactionRouter:
         self.forwarded: set[int] = set()
         self._charges: dict[int, tuple[Quota, int]] = {}
         """The quota and the size of the charge for each local or forwarded transaction."""
-        self._seen_index = 0
+        self._ended_seen_index = 0
         """The highest `seen_index` of the transactions that were forgotten at their COMMIT. If that
         has failed, a ROLLBACK follows."""
 
@@ -213,7 +213,7 @@ class TransactionRouter:
     def _forget_if_ended(self, number: int) -> None:
         transaction = self._local.get(number)
         if transaction is not None and transaction.has_ended:
-            self._seen_index = max(self._seen_index, transaction.seen_index)
+            self._ended_seen_index = max(self._ended_seen_index, transaction.seen_index)
             self.forget(number)
 
     def _execute(
@@ -311,7 +311,7 @@ class TransactionRouter:
             if self._forward(rollback):
                 self.forget(number)
                 return
-        index = self._local[number].seen_index if number in self._local else self._seen_index
+        index = self._local[number].seen_index if number in self._local else self._ended_seen_index
         self._roll_back(number, revoke=rollback.revoke)
 
         def respond() -> None:

@@ -27,6 +27,18 @@ _CHANGE_ROWS: Final = """
 """A statement that sets SQLite's changes() to its parameter, without modifying any data."""
 
 
+def reported_counts(
+    last: int, direct: int, total: int, has_virtual_tables: bool
+) -> tuple[int, int] | None:
+    """Return `Done.counted` for a request that has changed `total` rows.
+
+    Its statements have changed `direct` rows themselves, and the last one has changed `last`. The
+    internal changes of virtual tables differ between nodes, so with those only `direct` counts.
+    """
+    added = direct if has_virtual_tables else total
+    return None if direct < 0 or last == added == direct else (last, added)
+
+
 class ClientCounters:
     """The counters of the client whose statements are running."""
 
@@ -83,14 +95,8 @@ class ClientCounters:
 
         `total` is the client's total_changes() before the statements ran, and `changes` is the
         number of rows that the statements changed directly.
-
-        The internal changes of virtual tables differ between nodes. If there were any virtual
-        tables, only the rows of the statements themselves count.
         """
-        if changes < 0:
-            return None
-        added = changes if self._saw_virtual_tables else self.total - total
-        return None if self.changes == added == changes else (self.changes, added)
+        return reported_counts(self.changes, changes, self.total - total, self._saw_virtual_tables)
 
     def _changes(self, *_: apsw.SQLiteValue) -> int:
         if self._running is not None and self._running.has_nested_counters:

@@ -239,7 +239,7 @@ class ScheduledTransaction:
         self.clock_ms = 0
         """The time that the latest statement on the writer connection has seen, or 0."""
         self.seen_index = 0
-        """The last log index whose changes a result from the writer connection has shown, or 0."""
+        """The index of the last commit that a statement on the writer connection has seen, or 0."""
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
