@@ -201,7 +201,7 @@ METRICS: Final = (
         "writes_delayed_seconds_total",
         COUNTER,
         "Time for which this leader has delayed writes, so that a follower can keep up"
-        " (slow_successor) or catch up (catching_up)",
+        " (slow_successor), catch up (catching_up) or take over (taking_over)",
         ("peer", "reason"),
     ),
     Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),

@@ -33,14 +33,17 @@ def test_healthy_cluster_has_no_problems() -> None:
     assert health(three_nodes()) == ["healthy: 3 of 3 voters working, tolerates 1 failure"]
 
 
-@pytest.mark.parametrize(("reason", "goal"), [("slow_successor", "keep"), ("catching_up", "catch")])
+@pytest.mark.parametrize(
+    ("reason", "goal"),
+    [("slow_successor", "keep up"), ("catching_up", "catch up"), ("taking_over", "take over")],
+)
 def test_names_follower_for_which_writes_are_delayed(reason: str, goal: str) -> None:
     statuses = three_nodes()
     statuses[1]["writes_delayed_for"] = 3
     statuses[1]["writes_delayed_reason"] = reason
     verdict, problem = health(statuses, through=2)
     assert verdict == "degraded: writes are delayed"
-    assert f"node 3 can {goal} up" in problem
+    assert f"node 3 can {goal}" in problem
 
 
 def test_names_other_database_whose_writes_are_delayed() -> None:

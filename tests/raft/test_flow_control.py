@@ -24,12 +24,13 @@ class Follower:
 
     def __init__(self) -> None:
         self.meter = ApplyMeter()
-        self.now = 0
+        self.now = self.applied = 0
 
     def apply(self, entries: int, *, ms: int, waiting: int = 0) -> None:
         self.meter.begin(self.now, leaves_entries=waiting > 0)
         self.now += ms
-        self.meter.finish(self.now, entries, unapplied=waiting, continues=False)
+        self.applied += entries
+        self.meter.finish(self.now, entries, index=self.applied, unapplied=waiting, continues=False)
 
     def pace_us(self, unapplied: int) -> int:
         return self.meter.pace_us(self.now, unapplied)
@@ -55,7 +56,7 @@ def test_times_each_part_of_a_split_batch() -> None:
     meter = ApplyMeter()
     meter.begin(0, leaves_entries=False)
     for now in 900, 950, 1_000:
-        meter.finish(now, 5, unapplied=100, continues=True)
+        meter.finish(now, 5, index=now, unapplied=100, continues=True)
     assert meter.pace_us(1_000, TARGET_BACKLOG_MS // 10) == 10_000
 
 
@@ -78,7 +79,7 @@ def test_fixed_cost_of_a_batch_is_no_overload() -> None:
     meter = ApplyMeter()
     for now in range(0, 1_000, 100):
         meter.begin(now, leaves_entries=False)
-        meter.finish(now + 100, 10, unapplied=50, continues=False)
+        meter.finish(now + 100, 10, index=now + 10, unapplied=50, continues=False)
     assert meter.pace_us(1_000, 50) == 0
 
 
@@ -109,6 +110,16 @@ def test_series_of_long_writes_is_measured() -> None:
     for waiting in range(5, 8):
         follower.apply(1, ms=1_200, waiting=waiting)
     assert follower.pace_us(7) >= 1_200_000
+
+
+def test_missed_entries_set_no_pace_but_later_ones_do() -> None:
+    follower = Follower()
+    follower.meter.missed_index = 10
+    for _ in range(10):
+        follower.apply(1, ms=600, waiting=1_000)
+        assert (follower.pace_us(1_000), follower.meter.entry_us) == (0, 0)
+    follower.apply(50, ms=50, waiting=950)
+    assert follower.pace_us(950) == MAX_SLOWDOWN * 1_000
 
 
 def test_follower_stops_asking_while_it_makes_no_progress(overloaded: Follower) -> None:
@@ -212,6 +223,7 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
     assert throttle.admits(now, UNLIMITED, last_index=0)
     assert throttle.cause_of_delay(now) is None
     for index in range(1, 101):
+        throttle.proposed_at = now
         if not throttle.admits(now, pace, index):
             assert throttle.retry_at is not None
             now = throttle.retry_at
@@ -221,6 +233,14 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
     assert throttle.delayed_ms == {(2, DelayReason.SLOW_SUCCESSOR): now - 5_000}
     assert throttle.cause_of_delay(now) == pace
     assert throttle.cause_of_delay(now + 2 * MAX_DELAY_MS) is None
+
+
+def test_write_that_takes_longer_than_the_longest_delay_is_paced_too() -> None:
+    throttle, pace = Throttle(), Pace(2, 3_000 * MAX_DELAY_MS)
+    assert throttle.admits(0, pace, last_index=0)
+    now = throttle.proposed_at = 3 * MAX_DELAY_MS // 2
+    assert not throttle.admits(now, pace, last_index=1)
+    assert throttle.retry_at == now + MAX_DELAY_MS
 
 
 def test_limits_batch_to_target_backlog() -> None:

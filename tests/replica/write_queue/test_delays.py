@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from raftsql.raft.flow_control import MAX_DELAY_MS
+from raftsql.raft.flow_control import MAX_DELAY_MS, DelayReason, Pace
 from raftsql.raft.messages import Append, AppendAccepted, HeartbeatResponse, NodeId
 from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness
@@ -96,6 +96,17 @@ def test_delayed_transaction_obeys_its_timeout(delaying: ReplicaHarness) -> None
     assert client.state == "waiting"
     run_for(delaying, 4 * STEP_MS, ABSURD)
     assert reply.error_code is ErrorCode.TIMEOUT
+
+
+def test_writes_wait_during_a_transfer_and_continue_if_it_fails(leader: ReplicaHarness) -> None:
+    node = leader.node
+    node.transfer_leadership(2, applied=node.log.last.index, extra_ms=3 * MAX_DELAY_MS)
+    reply = leader.write(INSERT)
+    run_for(leader, 3 * MAX_DELAY_MS, {2: 0})
+    assert reply.response_count == 0
+    assert leader.replica.cause_of_delay == Pace(2, reason=DelayReason.TAKING_OVER)
+    run_for(leader, node.config.election_timeout_ms + 2 * STEP_MS, {2: 0})
+    assert reply.done.changes == 1
 
 
 def test_lost_leadership_ends_the_delay(delaying: ReplicaHarness) -> None:
