@@ -137,6 +137,7 @@ def test_stopping_leader_serves_until_a_successor_can(gated: GatedCluster) -> No
         leader = stop_leader_during_replay(gated, connection)
         slow, successor = {1, 2, 3} - {leader}
         gated.wait_until(lambda: not gated.status(slow)["ready"], "the follower's verdict")
+        assert gated.status(leader)["ready"], "a load balancer would have no target"
         connection.execute("INSERT INTO t VALUES (1)")
         connection.execute("BEGIN")
         connection.execute("INSERT INTO t VALUES (2)")
