@@ -10,7 +10,7 @@ from functools import partial
 from multiprocessing import get_context
 
 from tests.simulator.replicas.injected_bugs import BUGS, DEFAULT_SEED, KNOWN_SEEDS, find_bug
-from tests.simulator.replicas.simulation import simulate
+from tests.simulator.replicas.simulation import Scenario, simulate
 from tests.support.overlap import MIN_RUNS, assert_overlap_reached
 
 
@@ -26,6 +26,7 @@ def main() -> int:
     parser.add_argument("--chunked", action="store_true", help="Use a tiny chunk size")
     parser.add_argument("--mixed", action="store_true", help="Restart nodes with other builds")
     parser.add_argument("--slow", action="store_true", help="Let followers apply entries slowly")
+    parser.add_argument("--uneven", action="store_true", help="Mix light and heavy writes")
     parser.add_argument(
         "--injected-bugs", action="store_true", help="Check that every injected bug is detected"
     )
@@ -36,14 +37,16 @@ def main() -> int:
     single_seed = options.seed is not None
     seeds = [options.seed] if single_seed else range(options.start, options.start + options.seeds)
     modes = {mode: getattr(options, mode) for mode in ("corrupt", "chunked", "mixed", "slow")}
-    command = " ".join([parser.prog, *(f"--{mode}" for mode, is_on in modes.items() if is_on)])
+    flags = [f"--{mode}" for mode in (*modes, "uneven") if getattr(options, mode)]
+    command = " ".join([parser.prog, *flags])
+    scenario = Scenario.UNEVEN_COSTS if options.uneven else Scenario.RANDOM_FAULTS
     started = time.perf_counter()
     failed = counts = transactions = reads = snapshots = crashes = mixed_commits = throttled = 0
     concurrent_commits: Counter[str] = Counter()
     maintenance: Counter[str] = Counter()
     comebacks: Counter[str] = Counter()
     overlap: Counter[str] = Counter()
-    run = partial(simulate, trace=options.verbose and single_seed, **modes)
+    run = partial(simulate, trace=options.verbose and single_seed, scenario=scenario, **modes)
     for outcome in parallel_map(run, seeds, 1 if single_seed else options.jobs):
         concurrent_commits += outcome.concurrent_commits
         counts, transactions = counts + outcome.counts, transactions + outcome.transactions
@@ -69,7 +72,7 @@ def main() -> int:
     print(f"Commits that were pending with the other kind of writer: {mixed_commits}")
     print(f"Maintenance: {dict(maintenance)}")
     print(f"Work on top of pending commits: {dict(overlap)}")
-    if len(seeds) >= MIN_RUNS:
+    if len(seeds) >= MIN_RUNS and not options.uneven:
         assert_overlap_reached(overlap)
     if options.slow:
         print(f"Seeds in which flow control delayed the steady load: {throttled}")

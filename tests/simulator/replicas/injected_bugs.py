@@ -260,6 +260,14 @@ def _obeys_any_leader(self: LocalVacuum, index: int, term: int, *, start: bool) 
 
 _respond = LocalVacuum.respond
 
+
+def _times_missed_entries(self: ApplyMeter, *arguments: Any, **options: Any) -> None:
+    self.missed_index = 0
+    _finish(self, *arguments, **options)
+
+
+_finish = ApplyMeter.finish
+
 FLOW_CONTROL_BUGS: dict[str, tuple[object, str, object]] = {
     "there is no flow control": (ApplyMeter, "pace_us", lambda *_: 0),
     "flow control follows the slowest follower": (leader, "choose_pace", _follows_slowest),
@@ -320,6 +328,8 @@ BUGS: dict[str, Patch] = {
     ),
     **CHUNK_BUGS,
     **REPAIR_BUGS,
+    "a follower times the entries that it missed": (ApplyMeter, "finish", _times_missed_entries),
+    "a handover waits out a steady backlog": (Handover, "_choose_despite_backlog", _does_nothing),
     **FLOW_CONTROL_BUGS,
 }  # fmt: skip
 
@@ -342,6 +352,8 @@ SCENARIOS: dict[str, Scenario] = {
     "a failed handover leaves the write lock closed": Scenario.SUCCESSOR_CRASH,
     "a node starts VACUUM for a former leader": Scenario.LATE_VACUUM_START,
     "the handover of a VACUUM rolls back a long write": Scenario.LONG_WRITE_IN_VACUUM,
+    "a follower times the entries that it missed": Scenario.UNEVEN_COSTS,
+    "a handover waits out a steady backlog": Scenario.UNEVEN_COSTS,
 }
 """The directed scenarios for bugs that random faults rarely reveal."""
 
@@ -361,6 +373,8 @@ KNOWN_SEEDS: dict[str, int] = {
     "flow control follows the slowest follower": 2,
     "there is no flow control while no failover is possible": 5,
     "flow control leaves no room to catch up": 3,
+    "a follower times the entries that it missed": 10,
+    "a handover waits out a steady backlog": 31,
     "a read is served before its read index is applied": 7,
     "a transaction's reads are not validated against a batch in flight": 7,
     "the stored position advances over staged chunks": 1,
