@@ -66,7 +66,7 @@ def test_flow_control_bounds_the_backlog_of_slow_followers() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 8, 21, 42])
 def test_keeps_writing_and_hands_over_with_uneven_costs(seed: int) -> None:
-    """With the seeds of the scenario's injected bugs, these cover each episode and cluster size."""
+    """With the two seeds of the directed scenarios, these cover each episode and cluster size."""
     outcome = simulate(seed, scenario=Scenario.UNEVEN_COSTS)
     assert outcome.failure is None, outcome.details
 

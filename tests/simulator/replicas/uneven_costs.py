@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum, auto
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -144,7 +145,7 @@ class UnevenCosts:
             assert leader.replica is not None
             leader.replica.change(AddMember(node, f"n{node}", f"d{node}"), errors.append)
             leader.pump()
-            self._run_until(errors.__len__, MAX_PAUSE_MS, "a membership change is pending")
+            self._run_until(partial(bool, errors), MAX_PAUSE_MS, "a membership change is pending")
             assert errors == [None], f"flow control: node {node} was not added: {errors}"
 
     def _miss_burst(self) -> None:
@@ -220,7 +221,10 @@ class UnevenCosts:
         yield
         sim.network.heal()
         for member in members:
-            member.start() if fault == "crash" else member.resume()
+            if fault == "crash":
+                member.start()
+            else:
+                member.resume()
 
     def _catch_up_without_delays(self, members: list[Process] | None = None) -> None:
         self._run_for(2 * STEP_MS)  # The writes that have waited for the burst finish.
@@ -253,7 +257,7 @@ class UnevenCosts:
         limit_ms = round(MAX_HAND_OVER_SECONDS * 1000)
         replica.hand_over(NO_NODE, limit_ms, give_up=lambda: False, done=failures.append)
         leader.pump()
-        self._run_until(failures.__len__, MAX_STOP_MS, "the stopping leader has no successor")
+        self._run_until(lambda: failures, MAX_STOP_MS, "the stopping leader has no successor")
         assert failures == [""], f"handover: the stop has failed: {failures}"
         assert not _is_ready(leader), "readiness: a node that is about to exit is ready"
         replica.stop()
@@ -298,7 +302,7 @@ class UnevenCosts:
             if is_done():
                 return
             self._run_for(STEP_MS)
-        raise AssertionError(f"flow control: {problem} after {limit_ms} ms")
+        raise AssertionError(f"liveness: {problem} after {limit_ms} ms")
 
     # Observations.
 
