@@ -223,7 +223,7 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
     assert throttle.admits(now, UNLIMITED, last_index=0)
     assert throttle.cause_of_delay(now) is None
     for index in range(1, 101):
-        throttle.proposed_at = now
+        throttle.record_proposal(now)
         if not throttle.admits(now, pace, index):
             assert throttle.retry_at is not None
             now = throttle.retry_at
@@ -235,12 +235,13 @@ def test_throttle_gives_each_entry_its_time_and_accounts_for_the_delay() -> None
     assert throttle.cause_of_delay(now + 2 * MAX_DELAY_MS) is None
 
 
-def test_write_that_takes_longer_than_the_longest_delay_is_paced_too() -> None:
-    throttle, pace = Throttle(), Pace(2, 3_000 * MAX_DELAY_MS)
+@pytest.mark.parametrize(("took_ms", "delay_ms"), [(600, MAX_DELAY_MS), (4_000, 4_000)])
+def test_longest_delay_follows_the_write_and_grows_with_it(took_ms: int, delay_ms: int) -> None:
+    throttle, pace = Throttle(), Pace(2, ABSURD)
     assert throttle.admits(0, pace, last_index=0)
-    now = throttle.proposed_at = 3 * MAX_DELAY_MS // 2
-    assert not throttle.admits(now, pace, last_index=1)
-    assert throttle.retry_at == now + MAX_DELAY_MS
+    throttle.record_proposal(took_ms)
+    assert not throttle.admits(took_ms, pace, last_index=1)
+    assert throttle.retry_at == took_ms + delay_ms
 
 
 def test_limits_batch_to_target_backlog() -> None:

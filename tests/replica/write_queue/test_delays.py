@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from raftsql.raft.flow_control import MAX_DELAY_MS, DelayReason, Pace
-from raftsql.raft.messages import Append, AppendAccepted, HeartbeatResponse, NodeId
+from raftsql.raft.messages import Append, AppendAccepted, Heartbeat, HeartbeatResponse, NodeId
 from raftsql_common.stored_types import ErrorCode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness
 
@@ -107,6 +107,31 @@ def test_writes_wait_during_a_transfer_and_continue_if_it_fails(leader: ReplicaH
     assert leader.replica.cause_of_delay == Pace(2, reason=DelayReason.TAKING_OVER)
     run_for(leader, node.config.election_timeout_ms + 2 * STEP_MS, {2: 0})
     assert reply.done.changes == 1
+
+
+def test_silent_successor_ends_the_delay(leader: ReplicaHarness) -> None:
+    node = leader.node
+    run_for(leader, STEP_MS, {2: 0, 3: 0})
+    node.transfer_leadership(3, applied=node.log.last.index, extra_ms=60_000)
+    reply = leader.write(INSERT)
+    run_for(leader, node.config.election_timeout_ms + 4 * STEP_MS, {2: 0})
+    assert reply.done.changes == 1
+
+
+def test_silent_follower_has_missed_only_what_was_committed_without_it(
+    leader: ReplicaHarness,
+) -> None:
+    node = leader.node
+    leader.wrote(INSERT)
+    for _ in range(2 * node.config.election_timeout_ms // STEP_MS):
+        leader.receive(AppendAccepted(node.term, node.log.last.index, 1), 2)
+        leader.advance(STEP_MS)
+    missed = {
+        each.target: each.message.missed_index
+        for each in leader.io.sent
+        if isinstance(each.message, Heartbeat)
+    }
+    assert missed[2] < missed[3] == node.log.committed
 
 
 def test_lost_leadership_ends_the_delay(delaying: ReplicaHarness) -> None:
