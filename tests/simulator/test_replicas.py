@@ -64,7 +64,7 @@ def test_flow_control_bounds_the_backlog_of_slow_followers() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [4, 8, 21, 42])
+@pytest.mark.parametrize("seed", [3, 4, 21, 32])
 def test_keeps_writing_and_hands_over_with_uneven_costs(seed: int) -> None:
     """With the two seeds of the directed scenarios, these cover each episode and cluster size."""
     outcome = simulate(seed, scenario=Scenario.UNEVEN_COSTS)
