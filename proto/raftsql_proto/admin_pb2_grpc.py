@@ -66,6 +66,11 @@ class AdminStub:
                 request_serializer=raftsql__proto_dot_admin__pb2.StatementsRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_admin__pb2.StatementsResponse.FromString,
                 _registered_method=True)
+        self.Samples = channel.unary_unary(
+                '/raftsql.v1.Admin/Samples',
+                request_serializer=raftsql__proto_dot_admin__pb2.SamplesRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.SamplesResponse.FromString,
+                _registered_method=True)
         self.ResetStatements = channel.unary_unary(
                 '/raftsql.v1.Admin/ResetStatements',
                 request_serializer=raftsql__proto_dot_admin__pb2.ResetStatementsRequest.SerializeToString,
@@ -173,8 +178,15 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Samples(self, request, context):
+        """Returns one call of each query, UPDATE and DELETE, with its values, for `raftsql advise`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ResetStatements(self, request, context):
-        """Discards the statistics of statements.
+        """Discards the statistics of statements, and their samples.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -288,6 +300,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Statements,
                     request_deserializer=raftsql__proto_dot_admin__pb2.StatementsRequest.FromString,
                     response_serializer=raftsql__proto_dot_admin__pb2.StatementsResponse.SerializeToString,
+            ),
+            'Samples': grpc.unary_unary_rpc_method_handler(
+                    servicer.Samples,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.SamplesRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.SamplesResponse.SerializeToString,
             ),
             'ResetStatements': grpc.unary_unary_rpc_method_handler(
                     servicer.ResetStatements,

@@ -1,5 +1,6 @@
-"""The subcommands of `raftsql`, and helpers for declaring their arguments."""
+"""The subcommands of `raftsql`, and the helpers that they share."""
 
+import signal
 from argparse import SUPPRESS, ArgumentParser
 from typing import Any, Final
 
@@ -27,6 +28,13 @@ def add_subcommands(parser: ArgumentParser, subcommands: dict[str, tuple[str, Fl
     url = {"--url": URL["--url"] | {"default": SUPPRESS}}
     for action, (text, flags) in subcommands.items():
         add_arguments(actions.add_parser(action, help=text, description=text), url | flags)
+
+
+def interrupt_on_termination() -> None:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that a command removes its temporary files."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # `nohup` ignores the signal.
+            signal.signal(number, signal.default_int_handler)
 
 
 URL: Final[Flags] = {

@@ -19,7 +19,7 @@ lazy import socket
 
 import raftsql
 from raftsql_common import platform
-lazy from raftsql.cli import backup, cert, cluster, database, recover, repair, run, up
+lazy from raftsql.cli import advise, backup, cert, cluster, database, recover, repair, run, up
 lazy from raftsql.databases.host import HostServer
 lazy from raftsql.engine.sqlite.fingerprint import fingerprint
 lazy from raftsql.server import memory_limit, serve, settings
@@ -44,6 +44,7 @@ _GROUPS: Final = {
     "monitoring": {
         "status": "Show the health of the cluster and list its members",
         "statements": "Show which statements take the most time",
+        "advise": "Find the indexes that slow statements lack, by trying them on a copy",
         "verify": "Check that all nodes have identical data",
     },
     "databases and security": {
@@ -83,6 +84,7 @@ _SERVER_COMMANDS: Final = frozenset(
         "history",
         "branch",
         "verify",
+        "advise",
         "version",
         "recover",
         "cert",
@@ -249,6 +251,8 @@ def _command(arguments: list[str]) -> int:
             return up.run(name, parser, rest)
         case "run":
             return run.run(name, parser, rest)
+        case "advise":
+            return advise.run(name, parser, rest)
         case "cert":
             return cert.run(name, parser, rest)
         case "database":

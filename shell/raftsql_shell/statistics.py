@@ -8,6 +8,7 @@ from typing import Final
 from raftsql_proto.responses import (
     ActivityResponse,
     ResetStatementsResponse,
+    SamplesResponse,
     StatementsResponse,
     StatementStatistics,
     UnlockResponse,
@@ -16,7 +17,13 @@ from raftsql_shell.formats import Row
 from raftsql_shell.output import CommandError, pluralize
 from raftsql_shell.reports import describe_holder
 
-type Report = StatementsResponse | ResetStatementsResponse | ActivityResponse | UnlockResponse
+type Report = (
+    StatementsResponse
+    | SamplesResponse
+    | ResetStatementsResponse
+    | ActivityResponse
+    | UnlockResponse
+)
 """A response that combines those of all nodes."""
 
 SORT_KEYS: Final = {
@@ -96,8 +103,8 @@ def notes(statement: StatementStatistics) -> Iterator[str]:
     """Yield what may be wrong with a statement."""
     if statement["scans"]:
         yield f"scans all of {', '.join(statement['scans'])}"
-    if tables := statement["unanalyzed_tables"]:
-        yield f"no current statistics for {', '.join(tables)}: ANALYZE may help"
+    if statement["slow"]:
+        yield "slow: run `raftsql advise` to look for an index"
     calls = statement["slow_path_calls"]
     if calls > statement["calls"] / 10:  # Any statement takes the slow path occasionally.
         yield f"slow path in {pluralize(calls, 'call')}: {statement['slow_path_reason']}"

@@ -19,6 +19,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
+ADMIN_COMMANDS = "statements", "statements --reset", "advise", "status --activity", "unlock 5"
 
 
 def statements(nodes: AdminCluster, *flags: str) -> dict[str, Any]:
@@ -66,44 +67,16 @@ def test_sums_statements_over_nodes_and_marks_scans(nodes: AdminCluster) -> None
         assert not any(statement["scans"] for statement in statements(nodes).values())
 
 
-def test_names_tables_of_slow_query_until_they_are_analyzed(nodes: AdminCluster) -> None:
-    def unanalyzed() -> list[list[str]]:
-        return [tables for s in statements(nodes).values() if (tables := s["unanalyzed_tables"])]
-
+def test_points_to_advise_only_for_slow_statement_with_a_plan(nodes: AdminCluster) -> None:
+    slow = "SELECT sum(a.i * b.i) FROM t AS a, t AS b"
     with closing(nodes.connect()) as connection:
-        connection.executescript(f"""
-            CREATE TABLE "a b" AS {ENDLESS} SELECT i, 'padding' AS p FROM n LIMIT 1000;
-            CREATE INDEX covering ON "a b"(i);
-            CREATE TABLE viewed AS SELECT i FROM "a b";
-            CREATE VIEW v AS SELECT i FROM viewed AS hidden;
-            CREATE TABLE empty(i);
-            CREATE TABLE unused AS SELECT 1""")
+        connection.execute(f"CREATE TABLE t AS {ENDLESS} SELECT i FROM n LIMIT 2000")
         assert nodes.run("statements", "--reset").code == 0
-        connection.execute(
-            'SELECT sum(t.i * v.i) AS unused FROM "a b" AS t, v'
-            " WHERE t.i > ? AND v.i NOT IN empty AND v.i != x'ff'",
-            (0,),
-        )
-        assert unanalyzed() == [["a b", "viewed"]]
-        connection.execute("ANALYZE")
-        assert unanalyzed() == []
-        connection.executescript("DELETE FROM sqlite_stat1 WHERE tbl = 'viewed'")
-        assert "statistics for viewed:" in nodes.run("statements").out
-
-
-def test_names_table_that_has_grown_tenfold_since_analyze(nodes: AdminCluster) -> None:
-    select = "SELECT sum(a.i * b.i) FROM t AS a, t AS b"
-    with closing(nodes.connect()) as connection:
-        connection.executescript(f"""
-            CREATE TABLE t AS {ENDLESS} SELECT i FROM n LIMIT 100;
-            CREATE INDEX few ON t(i) WHERE i < 3;
-            ANALYZE t;
-            {ENDLESS} INSERT INTO t SELECT i FROM n LIMIT 899""")
-        connection.execute(select)
-        assert statements(nodes)[select]["unanalyzed_tables"] == []
-        connection.execute("INSERT INTO t VALUES (0)")
-        connection.execute(select)
-        assert statements(nodes)[select]["unanalyzed_tables"] == ["t"]
+        connection.execute("CREATE TABLE u AS SELECT a.i FROM t AS a, t AS b WHERE b.i < 100")
+        assert "raftsql advise" not in nodes.run("statements").out
+        connection.execute(slow)
+        assert [sql for sql, each in statements(nodes).items() if each["slow"]] == [slow]
+        assert "raftsql advise" in nodes.run("statements").out
 
 
 def test_marks_scan_only_if_writer_misses_partial_index(nodes: AdminCluster) -> None:
@@ -235,7 +208,7 @@ def test_requires_admin_and_names_missing_node(tmp_path: Path) -> None:
     try:
         secured.start().with_users()
         ann, root = (secured.url(secured.port, user) for user in ("ann", "root"))
-        for command in ("statements", "statements --reset", "status --activity", "unlock 5"):
+        for command in ADMIN_COMMANDS:
             refused = raftsql(*command.split(), "--url", ann)
             assert (refused.returncode, refused.stdout) == (1, "")
             assert "admin" in refused.stderr
@@ -250,6 +223,8 @@ def test_requires_admin_and_names_missing_node(tmp_path: Path) -> None:
         assert scans['SELECT "what" FROM secrets'] == ["secrets"]
         assert f"node 3 at {stopped.address}" in partial.stderr
         assert "node 2" not in partial.stderr
+        advice = raftsql("advise", "--url", root)
+        assert (advice.returncode, stopped.address in advice.stderr) == (0, True)
         for command, code in (("status --activity", 0), ("statements --reset", 1), ("unlock 5", 1)):
             result = raftsql(*command.split(), "--url", root)
             assert (result.returncode, stopped.address in result.stderr) == (code, True)

@@ -5,12 +5,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from time import perf_counter
 
+import msgspec
 import pytest
 
 from raftsql.session import statistics
 from raftsql.session.statistics import StatementRow, StatementTable
 from raftsql_common import frames
 from raftsql_common.frames import Begin
+from raftsql_common.stored_types import Statement
 from tests.session.stream_harness import StreamHarness, single_node_stage
 
 
@@ -48,16 +50,36 @@ def test_counts_changed_rows(harness: StreamHarness, rows: int) -> None:
     assert row_of(harness, "INSERT INTO s SELECT value FROM json_each(?)").rows == rows
 
 
-def test_keeps_text_of_slowest_call(
+def test_keeps_slowest_call_that_fits(
     harness: StreamHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for hours in (1, 3, 2):
+    for hours, value in (1, "a"), (3, "b"), (2, "c"), (4, "d" * statistics.MAX_PARAMETER_BYTES):
         with monkeypatch.context() as patch:
             end = perf_counter() + 3600 * hours
             patch.setattr("raftsql.session.metrics.perf_counter", lambda end=end: end)
-            harness.execute(f"SELECT {hours}")
-            row = row_of(harness, "SELECT ?")
-    assert row.example == "SELECT 3"
+            harness.execute(f"SELECT {hours}, ?", value)
+            row = row_of(harness, "SELECT ?, ?")
+    assert msgspec.msgpack.decode(row.sample()) == ["SELECT 3, ?", ["b"], False]
+
+
+@pytest.mark.parametrize(
+    ("sql", "begin", "is_under_lock"),
+    [
+        ("SELECT a FROM s WHERE a = ?", Begin.DEFERRED, False),
+        ("SELECT a FROM s WHERE a = ?", Begin.IMMEDIATE, True),
+        ("DELETE FROM s WHERE a = ?", Begin.NO, True),
+    ],
+)
+def test_sample_says_whether_it_ran_under_the_lock(
+    harness: StreamHarness, sql: str, begin: Begin, is_under_lock: bool
+) -> None:
+    harness.execute(sql, 7, begin=begin, transaction=int(begin is not Begin.NO))
+    assert msgspec.msgpack.decode(row_of(harness, sql).sample()) == [sql, [7], is_under_lock]
+
+
+def test_keeps_no_values_of_statement_without_a_plan(harness: StreamHarness) -> None:
+    harness.execute("INSERT INTO s VALUES (?)", "secret")
+    assert row_of(harness, "INSERT INTO s VALUES (...)").sample() == b""
 
 
 def test_later_pages_add_rows_but_no_calls(harness: StreamHarness) -> None:
@@ -165,3 +187,14 @@ def test_long_statements_use_bounded_memory() -> None:
     finally:
         tracemalloc.stop()
     assert peak < 10 << 20
+
+
+def test_samples_count_toward_the_memory_limit() -> None:
+    table = StatementTable()
+    for number in range(statistics.MAX_ROWS):
+        table.work = 0
+        statement = Statement(f"SELECT a{number}, ?", ["x" * 16_000])
+        table.set_example(table[statement.sql], statement, is_under_lock=False)
+    assert (
+        1 << 20 < sum(len(row.sample()) for row in table.rows.values()) < statistics.MAX_ROW_BYTES
+    )

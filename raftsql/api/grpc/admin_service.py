@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from raftsql.api.grpc.statements import Reporter, summed
+from raftsql.api.grpc.statements import Reporter, merged, summed
 from raftsql.api.redaction import redact_status
 from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import NODE, Authenticator, CallRejected
@@ -233,6 +233,14 @@ class AdminService(LeaderService):
             since=min((part.since for part in parts), key=attrgetter("seconds")),
             missing=missing,
         )
+
+    async def Samples(self, request: object, context: Context) -> admin_pb2.SamplesResponse:
+        metrics = self.attached(self.clients).request_metrics
+        metrics.record_completed()
+        local = partial(self._reporter().samples, metrics.statements)
+        parts, missing = await self.ask_all("Samples", request, local)
+        samples = (sample for part in parts for sample in part.samples)
+        return admin_pb2.SamplesResponse(samples=merged(samples), missing=missing)
 
     async def ResetStatements(
         self, request: object, context: Context
