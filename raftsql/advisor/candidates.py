@@ -39,7 +39,7 @@ class Change(NamedTuple):
     key: Key = ()
 
     @property
-    def index(self) -> str:
+    def index_name(self) -> str:
         return "_".join([self.table, *(name + "_desc" * down for name, down in self.key), "idx"])
 
     @property
@@ -47,7 +47,7 @@ class Change(NamedTuple):
         if not self.key:
             return f"ANALYZE {quoted(self.table)}"
         columns = ", ".join(quoted(name) + " DESC" * down for name, down in self.key)
-        return f"CREATE INDEX {quoted(self.index)} ON {quoted(self.table)} ({columns})"
+        return f"CREATE INDEX {quoted(self.index_name)} ON {quoted(self.table)} ({columns})"
 
 
 def candidates(sql: str, tables: dict[str, Table]) -> list[Change] | None:

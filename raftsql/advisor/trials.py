@@ -106,7 +106,7 @@ class Copy:
 
     def undo_sql(self, change: Change) -> str:
         if change.key:
-            return f"DROP INDEX {quoted(change.index)}"
+            return f"DROP INDEX {quoted(change.index_name)}"
         rows = f"WHERE tbl = {literal(change.table)}"
         restore = f"INSERT INTO sqlite_stat1 SELECT * FROM raftsql_old_stat1 {rows}"
         return f"DELETE FROM sqlite_stat1 {rows}; {restore}"

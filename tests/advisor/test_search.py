@@ -51,7 +51,7 @@ def advise(*samples: Sample, script: str = "", show: Callable[[str], None] = len
 
 
 def names(found: Search) -> list[str]:
-    return [change.index if change.key else change.sql for change in found.advice]
+    return [change.index_name if change.key else change.sql for change in found.advice]
 
 
 def text(found: Search) -> str:
@@ -184,7 +184,9 @@ def test_cuts_off_long_samples_and_still_helps_them(monkeypatch: pytest.MonkeyPa
         ("", "secret"),
     ],
 )
-def test_skips_failing_sample_without_showing_values(sql: str, value: object) -> None:
+def test_skips_failing_sample_without_showing_values(
+    sql: str, value: object, capfd: pytest.CaptureFixture[str]
+) -> None:
     failing = Sample("the failing statement", 1, 1e9, sql, [value], is_under_lock=True)
     script = """
         CREATE VIRTUAL TABLE words USING fts5(word);
@@ -193,6 +195,7 @@ def test_skips_failing_sample_without_showing_values(sql: str, value: object) ->
     assert (list(found.skipped), names(found)) == ([failing], ["sale_buyer_idx"])
     assert failing.sql in text(found)
     assert "secret" not in text(found) + json.dumps(report.changes(found)) + repr(found.samples)
+    assert capfd.readouterr() == ("", "")
 
 
 def test_lists_slow_statement_that_cannot_be_parsed() -> None:
