@@ -342,7 +342,7 @@ def blocking_transaction(session: Session) -> None:
 
 
 def slow_page(session: Session) -> None:
-    """Create two tables, and run a slow page's queries before the page lists the statements."""
+    """Create two tables, and run a slow page's queries before the page asks for advice."""
     url = session.environment["RAFTSQL_URL"]
     # The scan must take `SLOW_MS` to earn its notes. A fast core reads 250,000 rows in that time.
     with closing(raftsql.connect(url, autocommit=True)) as connection:
@@ -352,15 +352,10 @@ def slow_page(session: Session) -> None:
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000)"
             " INSERT INTO invoice(id, reference) SELECT i, 'R' || i FROM n"
         )
-
-    def use_page(_: Session, line: str) -> None:
-        session.finish(line)
-        with closing(raftsql.connect(url, autocommit=True)) as connection:
-            for number in range(10):
-                connection.execute("SELECT * FROM invoice WHERE reference = ?", (f"R{number}",))
-                connection.execute("SELECT name FROM customer WHERE id = ?", (number,))
-
-    session.hooks["raftsql statements --reset"] = use_page
+        AdminClient(parse(url)).reset_statements()
+        for number in range(10):
+            connection.execute("SELECT * FROM invoice WHERE reference = ?", (f"R{number}",))
+            connection.execute("SELECT name FROM customer WHERE id = ?", (number,))
 
 
 def shared_machines(session: Session) -> None:
