@@ -1,18 +1,15 @@
-"""Describes the results of a search. It shows only a sample's `sql`, which has no values."""
+"""Describes the results of a search. Of a sample, it shows only the normalized SQL."""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
-from raftsql.advisor.search import Search, much_faster
-from raftsql.advisor.trials import Run, Sample
+from raftsql.advisor.search import Advice, Measurements, Search, much_faster
+from raftsql.advisor.trials import Sample
 from raftsql.api.status import printable_line
 from raftsql_shell.formats import format_table
 from raftsql_shell.output import indent, pluralize
 from raftsql_shell.reports import format_size
 from raftsql_shell.statistics import abbreviated, folded
-
-MAX_LISTED: Final = 10
-"""The number of statements in a table. JSON has all the statements that a change affects."""
 
 
 def changes(search: Search) -> list[dict[str, Any]]:
@@ -20,63 +17,70 @@ def changes(search: Search) -> list[dict[str, Any]]:
     return [
         {
             "sql": change.sql,
-            "size_bytes": size if change.key else 0,
-            "build_seconds": round(seconds, 3),
-            "faster": [_effect(s, before[s], after[s]) for s in much_faster(before, after)],
-            "slower": [_effect(s, before[s], after[s]) for s in much_faster(after, before)],
+            "size_bytes": advice.size_bytes,
+            "build_seconds": round(advice.build_seconds, 3),
+            "faster": [_effect(advice, s) for s in much_faster(advice.before, advice.after)],
+            "slower": [_effect(advice, s) for s in much_faster(advice.after, advice.before)],
         }
-        for change, (size, seconds, before, after) in search.advice.items()
+        for change, advice in search.advice.items()
     ]
 
 
-def _effect(sample: Sample, before: Run, after: Run) -> dict[str, Any]:
-    times = {"before_ms": round(before.ms, 2), "after_ms": round(after.ms, 2)}
-    return {"calls": sample.calls, **times, "sql": sample.sql, "cut_off": before.is_cut_off}
+def _effect(advice: Advice, sample: Sample) -> dict[str, Any]:
+    return {
+        "sql": sample.normalized_sql,
+        "calls": sample.calls,
+        "before_ms": round(advice.before[sample].ms, 2),
+        "after_ms": round(advice.after[sample].ms, 2),
+    }
 
 
 def recommendations(search: Search) -> Iterator[str]:
     """Yield a paragraph for each change."""
-    for change in changes(search):
-        size = f"takes {format_size(change['size_bytes'])}, and " * bool(change["size_bytes"])
-        lines = [f"It {size}blocks writes for about {change['build_seconds']:.1f} s."]
-        for title, effects in ("Faster:", change["faster"]), ("MUCH SLOWER:", change["slower"]):
-            rows = [tuple(effect.values()) for effect in effects]
-            lines += [title, _table(["before ms", "after ms"], rows)] if rows else []
-        yield f"{printable_line(change['sql'])};\n" + indent("\n".join(lines)) + "\n\n"
+    for change, (size_bytes, seconds, before, after) in search.advice.items():
+        cost = f"blocks writes for about {max(seconds, 0.1):.1f} s"
+        lines = [f"It takes {format_size(size_bytes)}, and {cost}."]
+        columns = {"before ms": before, "after ms": after}
+        if faster := much_faster(before, after):
+            lines += "Faster:", _table(faster, columns)
+        if slower := much_faster(after, before):
+            lines += "MUCH SLOWER:", _table(slower, columns)
+        yield f"{printable_line(change.sql)};\n" + indent("\n".join(lines))
 
 
 def remarks(search: Search) -> Iterator[str]:
     """Yield the statements that remain slow, those that were skipped, and a conclusion."""
-    slow = [(s, search.current[s]) for s in search.slow()]
-    if slow and search.is_finished:
-        rows = [(s.calls, round(run.ms, 2), s.sql, run.is_cut_off) for s, run in slow]
-        yield f"Still slow, because no index saved enough:\n{indent(_table(['ms'], rows))}"
+    if search.is_finished and (slow := search.slow()):
+        table = _table(slow, {"ms": search.current})
+        yield f"Still slow. No index was found that would save much time:\n{indent(table)}"
     if search.skipped:
-        lines = [f"{abbreviated(s.sql)}\n  ! {why}" for s, why in search.skipped.items()]
+        lines = [f"{abbreviated(s.normalized_sql)}\n  ! {why}" for s, why in search.skipped.items()]
         yield "Skipped:\n" + indent("\n".join(lines))
     yield _conclusion(search)
 
 
-def _table(times: list[str], rows: list[tuple[Any, ...]]) -> str:
-    """Format rows of calls, times, a statement, and whether its first time was cut off."""
-    note = "cut off: it takes longer than that"
-    shown = [(*row, abbreviated(sql), note * cut) for *row, sql, cut in rows[:MAX_LISTED]]
-    more = f"\nand {len(rows) - MAX_LISTED} more" * (len(rows) > MAX_LISTED)
-    return format_table(["calls", *times, "statement"], folded(shown)) + more
+def _table(samples: list[Sample], columns: dict[str, Measurements]) -> str:
+    rows = []
+    for sample in samples:
+        measured = [column[sample] for column in columns.values()]
+        times = (round(each.ms, 2) for each in measured)
+        note = "stopped at the time limit" if measured[0].is_cut_off else ""
+        rows.append((sample.calls, *times, abbreviated(sample.normalized_sql), note))
+    return format_table(["calls", *columns, "statement"], folded(rows))
 
 
 def _conclusion(search: Search) -> str:
-    count = pluralize(len(search.current), "statement")
     if not search.samples:
         return "The nodes have counted no queries yet. Use the application, and then try again."
     if not search.is_finished:
-        return "Interrupted: more changes may help, and some of these may be needless."
+        return "Interrupted. More changes may help, and some of those above may be needless."
+    measured = f"Measured {len(search.current)} of {pluralize(len(search.samples), 'statement')}"
     if search.advice:
-        share = search.total(search.current) / search.total(search.original)
+        share = max(search.total(search.current) / search.total(search.original), 0.01)
         return (
-            f"SQLite's work for {count} may fall to about {max(share, 0.01):.0%}, judging by one"
-            " call of each.\nNothing was changed. Run the SQL in this order, or as a migration."
+            f"{measured}. Judging by one call of each, the changes cut their time to {share:.0%}.\n"
+            "Nothing was changed. Run the SQL in this order, or put it in a migration."
         )
-    if search.slow():
-        return f"Found no change that pays for {count}. Rewriting the slow ones may help."
-    return f"Measured {count}, and none is slow. Use the slow pages, and then try again."
+    if search.slow() or search.skipped:
+        return f"{measured}, and found nothing to change."
+    return f"{measured}, and none is slow. Run the slow queries, and then try again."

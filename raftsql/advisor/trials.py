@@ -14,50 +14,48 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import apsw
-import msgspec
 
-from raftsql.advisor.candidates import Change, Table
+from raftsql.advisor.candidates import Candidate, Key, TableSchema
 from raftsql.engine.functions import vectors
 from raftsql.engine.functions.registry import FunctionHost
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.sql.access import fold_name
+from raftsql.sql.normalize import with_null_parameters
 from raftsql_common.tokens import literal, quoted
 
-MAX_MS: Final = 5_000
-"""The work, or the CPU time, at which a sample is cut off."""
-
-MAX_HEAP_BYTES: Final = 256 << 20
+MAX_WORK: Final[float] = 5_000
+MAX_SECONDS: Final = 10
+"""A sample is cut off at either limit. The CPU time limits what the work doesn't count."""
 
 _STEPS: Final = 2_000
-_STEP_MS: Final = 10e-6
-_CALL_MS: Final = 1e-3
-_PAGE_MS: Final = {apsw.SQLITE_DBSTATUS_CACHE_HIT: 0.1e-3, apsw.SQLITE_DBSTATUS_CACHE_MISS: 2e-3}
+"""The number of instructions between two calls of the progress handler."""
 
-_SAFE_ERROR: Final = re.compile("no such (?:table|column|function)|constraint failed|disk is full")
+_STEP_MS: Final = 20e-6
+_CALL_MS: Final = 2e-3
+_PAGE_MS: Final = {apsw.SQLITE_DBSTATUS_CACHE_HIT: 0.2e-3, apsw.SQLITE_DBSTATUS_CACHE_MISS: 4e-3}
+"""The work of an instruction, of a call of a Python function, and of a page access."""
+
+_SAFE_ERROR: Final = re.compile("no such (?:table|column|function)|constraint failed")
 """The only parts of an error message that are shown, because the rest can quote a value."""
+
+type Plan = tuple[str, ...]
 
 
 @dataclass(frozen=True, eq=False)
 class Sample:
     """A statement's totals on the cluster, and its slowest call, which must never be shown."""
 
-    sql: str
+    normalized_sql: str
     calls: int
     total_ms: float
-    text: str = field(repr=False)
-    parameters: Any = field(repr=False)
-    is_under_lock: bool
-
-    @classmethod
-    def of(cls, sql: str, calls: int, total_ms: float, call: bytes, **_: object) -> Sample:
-        """Decode the fields of a `StatementSample`."""
-        text, parameters, is_locked = msgspec.msgpack.decode(call) if call else ("", None, False)
-        return cls(sql, calls, total_ms, text, parameters, is_locked)
+    exact_sql: str = field(default="", repr=False)
+    parameters: Any = field(default=None, repr=False)
+    is_under_lock: bool = False
 
 
-class Run(NamedTuple):
-    plan: tuple[object, ...]
+class Measurement(NamedTuple):
+    plan: Plan
     work: float
     ms: float
     is_cut_off: bool
@@ -67,8 +65,11 @@ class SampleFailed(Exception):
     """A sample can't run on the copy. The message contains no value."""
 
 
-class Copy:
-    """A database file that may be changed. Once it is open, the caller can delete its directory."""
+class TrialDatabase:
+    """A copy that may be changed.
+
+    Exclusive locking keeps its file and its WAL open, so the caller can delete them at once.
+    """
 
     def __init__(self, path: Path) -> None:
         self._trial = ""
@@ -85,27 +86,34 @@ class Copy:
     def close(self) -> None:
         self._db.close(force=True)
 
-    def tables(self) -> dict[str, Table]:
+    def tables(self) -> dict[str, TableSchema]:
         """Return the tables that can have indexes, by lowercase name."""
         kinds = Schema(self._db.execute(OBJECTS_SQL)).kinds
         names = (n for n in kinds if kinds[n] == "table" and not n.startswith("sqlite_"))
         return {fold_name(name): self._table(name) for name in names}
 
-    def _table(self, name: str) -> Table:
-        def rows(sql: str, name: str = name) -> list[Any]:
-            return self._db.execute(sql, (name,)).fetchall()
-
-        columns = rows("SELECT name, pk, upper(type) FROM pragma_table_xinfo(?)")
+    def _table(self, name: str) -> TableSchema:
+        columns = self._rows("SELECT name, pk, upper(type) FROM pragma_table_xinfo(?)", name)
         primary = [(column, kind) for column, position, kind in columns if position]
-        indexes = {
-            tuple(rows('SELECT name, "desc" FROM pragma_index_xinfo(?) WHERE key', index))
-            for (index,) in rows("SELECT name FROM pragma_index_list(?) WHERE NOT partial")
-        }
         rowid = primary[0][0] if [kind for _, kind in primary] == ["INTEGER"] else None
-        return Table(name, {fold_name(column): column for column, *_ in columns}, rowid, indexes)
+        indexes = {
+            fold_name(index): () if is_partial else self._key(index)
+            for index, is_partial in self._rows(
+                "SELECT name, partial FROM pragma_index_list(?)", name
+            )
+        }
+        return TableSchema(name, {fold_name(each): each for each, *_ in columns}, rowid, indexes)
 
-    def undo_sql(self, change: Change) -> str:
-        if change.key:
+    def _key(self, index: str) -> Key:
+        terms = self._rows('SELECT name, "desc", coll FROM pragma_index_xinfo(?) WHERE key', index)
+        is_plain = all(collation == "BINARY" for *_, collation in terms)
+        return tuple((name, bool(descends)) for name, descends, _ in terms) if is_plain else ()
+
+    def _rows(self, sql: str, *values: str) -> list[Any]:
+        return self._db.execute(sql, values).fetchall()
+
+    def undo_sql(self, change: Candidate) -> str:
+        if change.index_name:
             return f"DROP INDEX {quoted(change.index_name)}"
         rows = f"WHERE tbl = {literal(change.table)}"
         restore = f"INSERT INTO sqlite_stat1 SELECT * FROM raftsql_old_stat1 {rows}"
@@ -117,7 +125,7 @@ class Copy:
         self._db.execute(sql)
         seconds = time.perf_counter() - started
         self._db.pragma("writable_schema", "RESET")  # Only a reload forgets old statistics.
-        return self._size() - size, seconds
+        return max(self._size() - size, 0), seconds
 
     def _size(self) -> int:
         pragma = self._db.pragma
@@ -134,17 +142,19 @@ class Copy:
                 self._db.execute("ROLLBACK")
             self._db.pragma("writable_schema", "RESET")
 
-    def plan(self, sample: Sample) -> tuple[object, ...]:
-        """Return a value that changes with the query plan, or with the indexes that a write must
-        maintain. Raises SampleFailed."""
+    def plan(self, sample: Sample) -> Plan:
+        """Return a value that changes if a sample's work can. Raises SampleFailed."""
         with self._prepared_for(sample):
-            steps = [step[-1] for step in self._execute(sample, explain=2)]
-            return *steps, sample.is_under_lock and sum(1 for _ in self._execute(sample, explain=1))
+            steps = [str(step[-1]) for step in self._execute(sample, explain=2)]
+            if sample.is_under_lock:  # An index adds instructions to a write.
+                program = self._rows(f"EXPLAIN {with_null_parameters(sample.exact_sql)}")
+                steps.append(f"{len(program)} instructions")
+        return tuple(steps)
 
-    def run(self, sample: Sample, max_work: float) -> Run:
+    def measure(self, sample: Sample, max_work: float) -> Measurement:
         """Run a sample with an empty page cache, and undo its changes. Raises SampleFailed."""
-        if not sample.text:
-            raise SampleFailed("it is too large, or part of a script")
+        if not sample.exact_sql:
+            raise SampleFailed("no call was kept: it failed, was too large, or ran in a script")
         plan, db = self.plan(sample), self._db
         with self._prepared_for(sample):
             db.execute("SAVEPOINT sample")
@@ -152,7 +162,7 @@ class Copy:
             db.release_memory()
             self._count_steps()
             started, is_cut_off = time.thread_time(), False
-            self._work, self._max_work, self._deadline = 0, max_work, started + MAX_MS / 1000
+            self._work, self._max_work, self._deadline = 0, max_work, started + MAX_SECONDS
             try:
                 for _ in self._execute(sample):
                     pass
@@ -160,31 +170,35 @@ class Copy:
             except apsw.InterruptError:
                 self._work, is_cut_off = max_work, True
             finally:
-                run = Run(plan, self._work, (time.thread_time() - started) * 1000, is_cut_off)
+                work, ms = self._work, (time.thread_time() - started) * 1000
                 self._max_work = self._deadline = math.inf
                 if db.in_transaction:
                     db.execute("ROLLBACK TO sample; RELEASE sample")
-        return run
+        return Measurement(plan, work, ms, is_cut_off)
 
     @contextmanager
     def _prepared_for(self, sample: Sample) -> Iterator[None]:
-        if not self._db.in_transaction:  # An interrupted write rolls back the trial too.
-            self._db.execute("BEGIN")
-            self.apply(self._trial)
-        self._db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, sample.is_under_lock)
         try:
+            if not self._db.in_transaction:  # An interrupted write rolls back the trial too.
+                self._db.execute("BEGIN")
+                self.apply(self._trial)
+            self._db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, sample.is_under_lock)
             yield
+        except apsw.FullError, apsw.IOError:
+            raise  # Continuing would change the advice.
         except Exception as error:
             known = _SAFE_ERROR.search(str(error))
             problem = known[0] if known else type(error).__name__
             raise SampleFailed(f"it fails on the copy: {problem}") from None
 
     def _execute(self, sample: Sample, explain: int = -1) -> apsw.Cursor:
-        return self._db.execute(sample.text, sample.parameters, can_cache=False, explain=explain)
+        return self._db.execute(
+            sample.exact_sql, sample.parameters, can_cache=False, explain=explain
+        )
 
     def _count_call(self) -> bool:
         self._work += _CALL_MS
-        return False
+        return time.thread_time() > self._deadline
 
     def _count_steps(self) -> bool:
         """Add the work since the last call, and return whether to cut the sample off."""

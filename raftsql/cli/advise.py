@@ -3,26 +3,34 @@
 import argparse
 import errno
 import json
+import logging
 import shutil
 import sys
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
+from typing import Final
 
 import apsw
+import msgspec
 
 from raftsql.advisor import report
 from raftsql.advisor.search import Search
-from raftsql.advisor.trials import MAX_HEAP_BYTES, Copy, Sample
+from raftsql.advisor.trials import Sample, TrialDatabase
 from raftsql.backup.files import find_file_corruption
 from raftsql.cli import JSON, URL, add_arguments, interrupt_on_termination
-from raftsql.cli.cluster import left_out, report_errors, warn_if_partial
+from raftsql.cli.cluster import other_databases_note, report_errors, warn_if_partial
 from raftsql.engine import heap_limit
+from raftsql_common import platform
 from raftsql_common.compression import open_decompressed
+from raftsql_proto.responses import StatementSample
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_closed, receive
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError, ProgressLine, reason
+
+MAX_MEMORY_BYTES: Final = 1 << 30
+"""Any user can provide a sample, which is skipped if it needs more. SQLite gets a quarter."""
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -33,7 +41,7 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     )
     options = parser.parse_args(arguments)
     interrupt_on_termination()
-    heap_limit.set_limit(MAX_HEAP_BYTES)
+    logging.getLogger("sqlglot").disabled = True  # Its messages quote the SQL, with the literals.
     return report_errors(name, lambda: _advise(options))
 
 
@@ -41,12 +49,14 @@ def _advise(options: argparse.Namespace) -> int:
     admin = AdminClient(parse_and_prompt(options.url))
     response = admin.samples()
     warn_if_partial(response)
-    for line in left_out(admin):
+    for line in other_databases_note(admin):
         print(f"note: {line}", file=sys.stderr)
-    search = Search([Sample.of(**sample) for sample in response["samples"]])
+    search = Search([_decoded(sample) for sample in response["samples"]])
     try:
         if search.samples:
             with closing(_private_copy(admin, options.file)) as copy, ProgressLine() as progress:
+                platform.limit_memory(MAX_MEMORY_BYTES)
+                heap_limit.set_limit(MAX_MEMORY_BYTES // 4)
                 search.run(copy, progress.show)
     except (OSError, apsw.Error) as error:
         if isinstance(error, apsw.FullError) or getattr(error, "errno", 0) == errno.ENOSPC:
@@ -60,16 +70,21 @@ def _advise(options: argparse.Namespace) -> int:
     return 0
 
 
+def _decoded(message: StatementSample) -> Sample:
+    call = msgspec.msgpack.decode(message["call"]) if message["call"] else ()
+    return Sample(message["sql"], message["calls"], message["total_ms"], *call)
+
+
 def _print(search: Search, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(report.changes(search), indent=2))
+        print(*report.remarks(search), sep="\n\n", file=sys.stderr)
     else:
-        print(*report.recommendations(search), sep="", end="")
-    print(*report.remarks(search), sep="\n\n", file=sys.stderr if as_json else sys.stdout)
+        print(*report.recommendations(search), *report.remarks(search), sep="\n\n")
 
 
-def _private_copy(admin: AdminClient, file: Path | None) -> Copy:
-    """Open a copy whose files are already deleted, so that even a killed process leaves none."""
+def _private_copy(admin: AdminClient, file: Path | None) -> TrialDatabase:
+    """Open a copy, and delete its files. From then on, even a killed process leaves nothing."""
     size = file.stat().st_size if file else admin.node_status()["database_bytes"]
     if shutil.disk_usage(gettempdir()).free < 2 * size:
         raise _no_space()
@@ -84,7 +99,7 @@ def _private_copy(admin: AdminClient, file: Path | None) -> Copy:
                     shutil.copyfileobj(source, target)
         if file and (not size or find_file_corruption(path)):
             raise CommandError(f"{file} is damaged, encrypted or not a backup; omit --file")
-        return Copy(path)
+        return TrialDatabase(path)
 
 
 def _no_space() -> CommandError:

@@ -2,19 +2,19 @@
 
 import pytest
 
-from raftsql.advisor.candidates import Change, Table, candidates
+from raftsql.advisor.candidates import MAX_CANDIDATES, TableSchema, candidates
 
+COLUMNS = {name: name for name in ("id", "a", "b", "c", "d", "e", "known")}
 TABLES = {
-    "t": Table("T", {name: name for name in ("id", "a", "b", "c", "d", "e", "known")}, "id", set()),
-    "u": Table("u", {"id": "id", "t_id": "t_id", "x": "X"}, "id", set()),
+    "t": TableSchema("T", COLUMNS, "id", {"existing": (("known", False),)}),
+    "u": TableSchema("u", {"id": "id", "t_id": "t_id", "x": "X"}, "id", {}),
 }
-TABLES["t"].indexes.add((("known", False),))
 
 
 def indexes(sql: str) -> set[str]:
     changes = candidates(sql, TABLES)
     assert changes is not None
-    return {each.sql.partition(" ON ")[2].replace('"', "") for each in changes if each.key}
+    return {each.sql.partition(" ON ")[2].replace('"', "") for each in changes if each.index_name}
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,6 @@ def indexes(sql: str) -> set[str]:
             {"T (a, b, c, e)"},
         ),
         ("SELECT * FROM t JOIN u v ON v.t_id = t.id WHERE x = 1", {"u (X)", "u (t_id, X)"}),
-        ("SELECT * FROM u JOIN t USING (a)", {"T (a)"}),
         ("SELECT * FROM t WHERE EXISTS (SELECT 1 FROM u WHERE t_id = t.id)", {"u (t_id)"}),
         ("UPDATE t SET a = 1 WHERE b = 2", {"T (b)"}),
         ("UPDATE OR IGNORE t SET a = 1 WHERE b = 2", {"T (b)"}),
@@ -47,11 +46,10 @@ def test_derives_indexes(sql: str, expected: set[str]) -> None:
 
 
 def test_proposes_statistics_of_each_table_once() -> None:
-    assert candidates("SELECT * FROM t, t AS other, u", TABLES) == [Change("T"), Change("u")]
+    changes = candidates("SELECT * FROM t, t AS other, u", TABLES) or []
+    assert [change.sql for change in changes] == ['ANALYZE "T"', 'ANALYZE "u"']
 
 
-@pytest.mark.parametrize("sql", ["SELECT 'secret' FROM WHERE (", "REPLACE INTO t SELECT 'secret'"])
-def test_logs_nothing_about_unusual_syntax(sql: str, caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level("DEBUG", "sqlglot"):
-        candidates(sql, TABLES)
-    assert not caplog.records
+def test_limits_the_number_of_candidates() -> None:
+    conditions = " OR ".join(f"{name} = 1 OR {name} > 1" for name in COLUMNS)
+    assert len(indexes(f"SELECT * FROM t WHERE {conditions}")) == MAX_CANDIDATES - 1

@@ -2,7 +2,6 @@
 
 import json
 import sqlite3
-from collections.abc import Callable
 from contextlib import closing
 from itertools import count
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 
 from raftsql.advisor import report, search, trials
 from raftsql.advisor.search import Search
-from raftsql.advisor.trials import Copy, Sample
+from raftsql.advisor.trials import Sample, TrialDatabase
 
 SCHEMA = """
     CREATE TABLE sale(id INTEGER PRIMARY KEY, buyer, state, day, code UNIQUE);
@@ -28,30 +27,33 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a scan of the small table slow."""
-    monkeypatch.setattr(search, "SLOW_MS", 0.2)
+    monkeypatch.setattr(search, "SLOW_WORK", 0.4)
 
 
 def sample(sql: str, *values: Any, calls: int = 10, ms: float = 1e4, lock: bool = False) -> Sample:
     return Sample(sql, calls, calls * ms, sql, values, lock or not sql.startswith("SELECT"))
 
 
-def open_copy(script: str) -> Copy:
+def open_copy(script: str) -> TrialDatabase:
     with TemporaryDirectory() as directory:
         path = Path(directory, "copy.db")
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript(SCHEMA + script)
-        return Copy(path)
+        return TrialDatabase(path)
 
 
-def advise(*samples: Sample, script: str = "", show: Callable[[str], None] = len) -> Search:
+def advise(
+    *samples: Sample,
+    script: str = "",
+) -> Search:
     found = Search(list(samples))
     with closing(open_copy(script)) as copy:
-        found.run(copy, show)
+        found.run(copy, lambda _: None)
     return found
 
 
 def names(found: Search) -> list[str]:
-    return [change.index_name if change.key else change.sql for change in found.advice]
+    return [change.index_name or change.sql for change in found.advice]
 
 
 def text(found: Search) -> str:
@@ -62,11 +64,14 @@ BY_BUYER = sample("SELECT * FROM sale WHERE buyer = ?", 7)
 
 
 def test_reports_index_with_its_size_and_the_statements_that_it_helps() -> None:
-    update = sample("UPDATE sale SET day = 0 WHERE buyer = ?", 8)
+    update = sample("UPDATE sale SET day = x'ff' WHERE buyer = ?", 8)
     found = advise(BY_BUYER, update, sample("SELECT * FROM sale WHERE id = 1"))
     (change,) = report.changes(found)
     assert change["sql"] == 'CREATE INDEX "sale_buyer_idx" ON "sale" ("buyer")'
-    assert {each["sql"] for each in change["faster"]} == {BY_BUYER.sql, update.sql}
+    assert {each["sql"] for each in change["faster"]} == {
+        BY_BUYER.normalized_sql,
+        update.normalized_sql,
+    }
     assert change["slower"] == found.slow() == []
     assert 50_000 < change["size_bytes"] < 200_000
     assert f"{change['sql']};" in text(found)
@@ -99,8 +104,20 @@ def test_weighs_and_shows_what_gets_slower(
     rare = sample("SELECT * FROM sale WHERE state = 'open' AND day > 0 ORDER BY day", calls=calls)
     found = advise(sample(MISPLANNED, calls=100), rare, script=INDEXED)
     slower = [each["sql"] for change in report.changes(found) for each in change["slower"]]
-    assert (bool(found.advice), slower) == (is_advised, [rare.sql] * is_advised)
+    assert (bool(found.advice), slower) == (is_advised, [rare.normalized_sql] * is_advised)
     assert ("SLOWER" in text(found)) == is_advised
+
+
+def test_rejects_change_after_which_a_sample_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    without_new_indexes(monkeypatch)
+    monkeypatch.setattr(search, "MAX_WORK", 0.8)
+    rare = sample("SELECT * FROM sale WHERE state = 'open' AND day > 0 ORDER BY day", calls=1)
+    assert not advise(sample(MISPLANNED, calls=100), rare, script=INDEXED).advice
+
+
+def test_index_with_a_collation_or_the_same_name_is_no_obstacle() -> None:
+    found = advise(BY_BUYER, script="CREATE INDEX sale_buyer_idx ON sale(buyer COLLATE NOCASE)")
+    assert names(found) == ["sale_buyer_idx2"]
 
 
 def test_counts_the_cost_of_an_index_for_updates() -> None:
@@ -127,7 +144,7 @@ def test_ignores_statement_that_is_rare_or_rarely_slow(calls: int, ms: float) ->
     rare = sample("SELECT * FROM sale WHERE day = 3", calls=calls, ms=ms)
     found = advise(rare, sample("SELECT sum(day) FROM sale", calls=1000))
     assert not found.advice
-    assert rare.sql in text(found)
+    assert rare.normalized_sql in text(found)
 
 
 @pytest.mark.parametrize(("lock", "expected"), [(False, []), (True, ["sale_state_idx"])])
@@ -143,7 +160,9 @@ def test_has_the_functions_of_a_node() -> None:
 
 
 def test_undoes_each_write() -> None:
-    found = advise(sample("DELETE FROM sale", calls=1, ms=1e9), sample(BY_BUYER.sql, 7, calls=1000))
+    found = advise(
+        sample("DELETE FROM sale", calls=1, ms=1e9), sample(BY_BUYER.normalized_sql, 7, calls=1000)
+    )
     assert names(found) == ["sale_buyer_idx"]
 
 
@@ -158,7 +177,7 @@ def test_decisions_do_not_depend_on_the_clock(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_cuts_off_long_samples_and_still_helps_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(search, "MAX_MS", 30)
+    monkeypatch.setattr(search, "MAX_WORK", 60)
     quadratic = sample(
         "UPDATE sale SET code = code WHERE id < 300 AND EXISTS"
         " (SELECT 1 FROM sale AS s WHERE s.day = -sale.id)"
@@ -168,7 +187,12 @@ def test_cuts_off_long_samples_and_still_helps_them(monkeypatch: pytest.MonkeyPa
     assert found.original[quadratic].is_cut_off
     assert names(found) == ["sale_day_idx"]
     assert found.current[endless].is_cut_off
-    assert "cut off" in text(found)
+    assert "time limit" in text(found)
+
+
+def test_cuts_off_sample_at_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "MAX_SECONDS", 0)
+    assert advise(BY_BUYER).original[BY_BUYER].is_cut_off
 
 
 @pytest.mark.parametrize(
@@ -193,7 +217,7 @@ def test_skips_failing_sample_without_showing_values(
         CREATE TRIGGER guard BEFORE DELETE ON sale BEGIN SELECT RAISE(ROLLBACK, 'secret'); END"""
     found = advise(failing, BY_BUYER, script=script)
     assert (list(found.skipped), names(found)) == ([failing], ["sale_buyer_idx"])
-    assert failing.sql in text(found)
+    assert failing.normalized_sql in text(found)
     assert "secret" not in text(found) + json.dumps(report.changes(found)) + repr(found.samples)
     assert capfd.readouterr() == ("", "")
 

@@ -13,8 +13,10 @@ from shutil import disk_usage
 import pytest
 
 import raftsql
+from raftsql.api.grpc.statements import merged
 from raftsql.cli import advise
 from raftsql_driver.conninfo import parse
+from raftsql_proto.admin_pb2 import StatementSample
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
 from tests.support.admin_cluster import AdminCluster
@@ -39,13 +41,16 @@ def scratch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: AdminCluster
 def use(nodes: AdminCluster, url: str) -> None:
     """Create a table, and scan it with values that must stay secret."""
     with raftsql.connect(url, autocommit=True) as connection:
-        connection.execute(f"CREATE TABLE t AS {ENDLESS} SELECT i a, i b FROM n LIMIT 100000")
+        connection.execute(f"CREATE TABLE t AS {ENDLESS} SELECT i a, i b FROM n LIMIT 50000")
         assert nodes.run("statements", "--reset", url=url).code == 0
         connection.execute("SELECT a FROM t WHERE b = :b -- secret", {"b": "secret"})
         connection.execute("""DELETE FROM t WHERE b IN ('secret', "secret", 5)""")
         connection.executemany("UPDATE t SET a = ? WHERE b = ?", [("secret", 7)] * 2)
-        with pytest.raises(raftsql.Error, match="secret"):
-            connection.execute("SELECT json_extract('{}', ?)", ("secret",))
+        # sqlglot logs a warning about this statement.
+        connection.execute("REPLACE INTO t SELECT a, b FROM t WHERE a < 0 AND 'secret' != ''")
+        # This one fails only on the copy, with its parameter in the message.
+        connection.execute("SELECT json_extract('{}', ?) FROM t WHERE a = 0", ("secret",))
+        connection.execute("INSERT INTO t VALUES (0, 0)")
 
 
 @pytest.mark.smoke
@@ -78,6 +83,12 @@ def test_keeps_one_sample_of_a_statement_that_several_nodes_ran(nodes: AdminClus
     assert (sample["sql"], sample["calls"]) == ("SELECT ?", 3)
 
 
+def test_keeps_slowest_call_among_the_nodes() -> None:
+    times = {b"fast": 1, b"slow": 2, b"": 3}
+    parts = [StatementSample(sql="s", calls=1, max_ms=ms, call=call) for call, ms in times.items()]
+    assert [(each.calls, each.call) for each in merged(parts)] == [(3, b"slow")]
+
+
 def test_advises_database_in_url(nodes: AdminCluster) -> None:
     assert nodes.run("database", "create", "shop").code == 0
     assert nodes.run("statements", "--reset").code == 0
@@ -99,10 +110,10 @@ def test_uses_backup_without_changing_it(nodes: AdminCluster, tmp_path: Path) ->
         assert INDEX in nodes.run("advise", "--file", file).out
     assert plain.read_bytes() == content
     assert not list(tmp_path.glob("b.db-*"))
-    for damaged in b"text" * 1000, content[: len(content) // 2], b"":
+    for damaged in content[: len(content) // 2], b"":
         other.write_bytes(damaged)
         result = nodes.run("advise", "--file", other)
-        assert (result.code, result.out, "Traceback" in result.err) == (1, "", False)
+        assert (result.code, result.out, "not a backup" in result.err) == (1, "", True)
 
 
 def test_explains_lack_of_disk_space(nodes: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ import pytest
 import raftsql as client
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
+from raftsql_shell.output import CommandError
 from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import NO_ELECTIONS, raftsql
 from tests.support.secure_cluster import Secured
@@ -212,6 +213,8 @@ def test_requires_admin_and_names_missing_node(tmp_path: Path) -> None:
             refused = raftsql(*command.split(), "--url", ann)
             assert (refused.returncode, refused.stdout) == (1, "")
             assert "admin" in refused.stderr
+        with pytest.raises(CommandError, match="admin"):
+            AdminClient(parse(ann)).samples()
         with closing(secured.connect("root")) as connection:
             connection.execute('SELECT "what" FROM secrets')
         stopped = secured.nodes[2]

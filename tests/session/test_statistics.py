@@ -77,6 +77,21 @@ def test_sample_says_whether_it_ran_under_the_lock(
     assert msgspec.msgpack.decode(row_of(harness, sql).sample()) == [sql, [7], is_under_lock]
 
 
+def test_later_page_keeps_the_parameters(harness: StreamHarness) -> None:
+    sql = "SELECT value FROM json_each(?)"
+    page = harness.request(harness.run(sql, "[1, 2, 3]", page_rows=1))
+    while page.cursor:
+        page = harness.request(frames.Fetch(harness.next_id(), page.cursor, 1))
+    assert msgspec.msgpack.decode(row_of(harness, sql).sample()) == [sql, ["[1, 2, 3]"], False]
+
+
+def test_failed_call_is_no_sample(harness: StreamHarness) -> None:
+    harness.execute("SELECT json(?)", "{")
+    assert row_of(harness, "SELECT json(?)").sample() == b""
+    harness.execute("SELECT json(?)", "{}")
+    assert b"{}" in row_of(harness, "SELECT json(?)").sample()
+
+
 def test_keeps_no_values_of_statement_without_a_plan(harness: StreamHarness) -> None:
     harness.execute("INSERT INTO s VALUES (?)", "secret")
     assert row_of(harness, "INSERT INTO s VALUES (...)").sample() == b""
