@@ -112,6 +112,15 @@ def orm_classes(shrink: int = 1) -> list[Scenario]:
     ]
 
 
+def orm_advised(shrink: int = 1) -> list[Scenario]:
+    """Return the classes that need statistics, for a database that has followed its advice."""
+    return [
+        replace(each, name=each.name.replace("skewed", "advised"), title=f"{each.title}, advised")
+        for each in orm_classes(shrink)
+        if each.name.startswith("orm-skewed")
+    ]
+
+
 def client_scaling(tasks: int, shrink: int = 1) -> list[Scenario]:
     return [
         Scenario(f"clients-insert-{tasks}", "Inserts", Insert(), tasks=tasks),
