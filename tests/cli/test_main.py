@@ -51,7 +51,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
 CLIENT_COMMANDS = [
     "", "status", "members", "promote 2", "demote 2", "remove 2", "transfer", "unlock", "clock",
     "compact", "backup b.db", "restore b.db", "history", "branch d --at now", "verify", "watch",
-    "user list", "statements",
+    "user list", "statements", "advise",
 ]  # fmt: skip
 """A command line for the shell and for each command that connects to a cluster."""
 
