@@ -22,6 +22,7 @@ from raftsql.cli import JSON, URL, add_arguments, interrupt_on_termination
 from raftsql.cli.cluster import other_databases_note, report_errors, warn_if_partial
 from raftsql.engine import heap_limit
 from raftsql_common import platform
+from raftsql_common.backup_label import DigestCheck, NewerBackup
 from raftsql_common.compression import open_decompressed
 from raftsql_proto.responses import StatementSample
 from raftsql_shell.admin import AdminClient
@@ -63,6 +64,8 @@ def _advise(options: argparse.Namespace) -> int:
             raise _no_space() from None
         problem = reason(error) if isinstance(error, OSError) else type(error).__name__
         raise CommandError(f"cannot use the backup: {problem}") from None
+    except NewerBackup as error:
+        raise CommandError(f"cannot use the backup: {error}") from None
     except KeyboardInterrupt:
         _print(search, as_json=options.json)
         raise
@@ -97,9 +100,16 @@ def _private_copy(admin: AdminClient, file: Path | None) -> TrialDatabase:
                 check_closed(file)
                 with open_decompressed(file) as (source, _):
                     shutil.copyfileobj(source, target)
-        if file and (not size or find_file_corruption(path)):
-            raise CommandError(f"{file} is damaged, encrypted or not a backup; omit --file")
+        if file and (not size or _is_damaged(path)):
+            raise CommandError(
+                f"{file} is damaged, changed, encrypted or not a backup; omit --file"
+            )
         return TrialDatabase(path)
+
+
+def _is_damaged(path: Path) -> bool:
+    with path.open("rb") as file:
+        return DigestCheck().is_changed(file) or bool(find_file_corruption(path))
 
 
 def _no_space() -> CommandError:

@@ -110,7 +110,7 @@ def test_uses_backup_without_changing_it(nodes: AdminCluster, tmp_path: Path) ->
         assert INDEX in nodes.run("advise", "--file", file).out
     assert plain.read_bytes() == content
     assert not list(tmp_path.glob("b.db-*"))
-    for damaged in content[: len(content) // 2], b"":
+    for damaged in content[: len(content) // 2], content[:-32] + bytes(32), b"":
         other.write_bytes(damaged)
         result = nodes.run("advise", "--file", other)
         assert (result.code, result.out, "not a backup" in result.err) == (1, "", True)
