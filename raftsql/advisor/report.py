@@ -39,7 +39,9 @@ def recommendations(search: Search) -> Iterator[str]:
     """Yield a paragraph for each change."""
     for change, (size_bytes, seconds, before, after) in search.advice.items():
         cost = f"blocks writes for about {max(seconds, 0.1):.1f} s"
-        lines = [f"It takes {format_size(size_bytes)}, and {cost}."]
+        lines = [
+            f"It takes {format_size(size_bytes)}, and {cost}." if size_bytes else f"It {cost}."
+        ]
         columns = {"before ms": before, "after ms": after}
         if faster := much_faster(before, after):
             lines += "Faster:", _table(faster, columns)
@@ -78,7 +80,8 @@ def _conclusion(search: Search) -> str:
     if search.advice:
         share = max(search.total(search.current) / search.total(search.original), 0.01)
         return (
-            f"{measured}. Judging by one call of each, the changes cut their time to {share:.0%}.\n"
+            f"{measured}. Their time inside SQLite may fall to {share:.0%}, judging by one call of"
+            " each.\n"
             "Nothing was changed. Run the SQL in this order, or put it in a migration."
         )
     if search.slow() or search.skipped:
