@@ -85,13 +85,20 @@ class Client(BaseCluster):
         self.state.clock = world.now
         self.state.session.random_bits = world.random_bits
 
+    def _dial(self, address: str) -> None:
+        node = self._world.cluster.nodes[int(address[-1])]
+        if node in self._world.isolated:
+            self.unreachable(address)
+        else:
+            self.add_stream(Stream(self._world, node))
+
+    def start_check(self, node: str) -> None:
+        """Reads are not spread here, so a check only dials a lost leader again."""
+        self._dial(node)
+
     def request(self, step: Request) -> Any:
-        node = self._world.cluster.nodes[int(step.node[-1])]
         if not step.serial and step.node not in self.streams:
-            if node in self._world.isolated:
-                self.unreachable(step.node)
-            else:
-                self.add_stream(Stream(self._world, node))
+            self._dial(step.node)
         stream = self.streams.get(step.node)
         if stream is None or step.serial not in (0, stream.serial):
             return stream_lost(step.node)
