@@ -9,7 +9,7 @@ from raftsql.engine.writes.reservations import RowidReservations
 from tests.fuzz.concurrent import run_round
 from tests.support.overlap import assert_overlap_reached
 
-SEED = 3
+SEED = 1
 
 
 def skip_comparison(patch: pytest.MonkeyPatch) -> None:
