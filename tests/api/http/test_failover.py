@@ -1,16 +1,22 @@
-"""SQL over HTTP during a leader failure in a three-node cluster."""
+"""SQL over HTTP while a node of a three-node cluster fails or stops."""
 
 import http.client
 import json
+import signal
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
+import raftsql
 from tests.api.http.client import SECONDS, Client, execute
+from tests.databases.hosts import call, query
 from tests.support.nodes import STABLE_LEADER, Nodes
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -95,3 +101,34 @@ def test_writes_apply_exactly_once_when_leader_is_killed(nodes: HttpNodes) -> No
     )
     assert lost["extended_code"] == "SQLITE_ABORT_ROLLBACK"
     assert counted["result"]["rows"] == [[{"type": "integer", "value": "30"}]]
+
+
+@pytest.mark.parametrize("database", ["main", "orders"])
+def test_stopping_node_finishes_a_running_request(nodes: HttpNodes, database: str) -> None:
+    """The request's second statement begins after the node has stopped accepting requests."""
+    follower = nodes.wait_for_leader(voters=3) % 3 + 1
+    node, client = nodes.node(follower), nodes.clients[follower - 1]
+    url, path = nodes.url + database, f"/db/{database}"
+    if database != "main":
+        call(nodes.url, "CreateDatabase", name=database)
+
+    def passes(check: str) -> bool:
+        with suppress(OSError):
+            return client.send(f"{path}/{check}")[0] == 200
+        return False
+
+    wait_until(lambda: passes("readyz"), "the node to be ready")
+    assert client.post(f"{path}/query", {"sql": "CREATE TABLE t(x)"})[0] == 200
+    requests = [execute("INSERT INTO t VALUES (1)"), execute("INSERT INTO t VALUES (2)")]
+    with ThreadPoolExecutor() as pool, closing(raftsql.connect(url)) as holder:
+        holder.execute("BEGIN IMMEDIATE")
+        response = pool.submit(client.post, f"{path}/v3/pipeline", {"requests": requests})
+        wait_until(lambda: "INSERT" in str(call(url, "Activity")), "the first INSERT to wait")
+        node.end_with(signal.SIGTERM)
+        wait_until(lambda: not passes("livez"), "the node to refuse new requests")
+        holder.rollback()
+        status, body = response.result()
+    assert status == 200, body
+    assert [result["type"] for result in body["results"]] == ["ok", "ok"]
+    assert node.wait_for_exit() == 0
+    assert query(url, "SELECT x FROM t") == [(1,), (2,)]
