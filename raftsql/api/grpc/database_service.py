@@ -14,7 +14,7 @@ import grpc.aio
 from raftsql.api.grpc import database_messages as messages
 from raftsql.auth.authenticator import CallRejected
 from raftsql.net.calls import CALL, Context
-from raftsql.session.admission import Admission
+from raftsql.session.client_service import ClientService
 from raftsql.session.sql.limits import MemoryCharge
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession
@@ -46,9 +46,9 @@ _encode_query_rows: Final = partial(messages.encode_rows, wire.QueryResponse)
 class DatabaseService:
     """Serves Execute and Query on one node."""
 
-    def __init__(self, sessions: SqlSessions, admission: Admission) -> None:
+    def __init__(self, sessions: SqlSessions, clients: ClientService) -> None:
         self._sessions = sessions
-        self._admission = admission
+        self._clients = clients
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the RPC handler to register with a gRPC server.
@@ -78,7 +78,7 @@ class DatabaseService:
         """Stream a result. Rows are fetched only as fast as the client receives them."""
         async with self._call(context, data), self._session(context) as session:
             decode = partial(self._decode_query, data)
-            if self._admission.is_ready:
+            if self._clients.admission.is_ready:
                 statement, request = await session.parser.run(len(data), decode)
             else:  # Validation may have to wait until the SQL parser is loaded.
                 statement, request = await session.parser.in_thread(decode)
@@ -100,7 +100,7 @@ class DatabaseService:
             raise messages.InvalidRequest(f"unknown consistency level: {request.consistency}")
         encoded = messages.encode_single(request)
         try:
-            kind = self._admission.cache.get(request.sql).kind
+            kind = self._clients.admission.cache.get(request.sql).kind
         except RejectedValue as error:
             raise messages.InvalidRequest(str(error)) from None
         if kind not in _NEVER_WRITES:
@@ -126,8 +126,8 @@ class DatabaseService:
         The session's timeout expires shortly before the call's deadline. This margin gives the
         client time to receive the error status, which says whether a write was applied.
         """
+        self._clients.check_can_open()  # A statement would wait for a node that is starting.
         async with self._sessions.open(CALL.get().caller, "grpc", key.encode() or None) as session:
-            await session.connect()
             if (seconds := context.time_remaining()) is not None:
                 session.configure(timeout=budget_ms(seconds) / 1000)
             yield session

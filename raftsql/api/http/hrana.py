@@ -355,6 +355,8 @@ async def pipeline(exchange: HttpExchange, body: PipelineBody) -> ASGIApp:
     is_closed = bool(body.requests) and type(body.requests[-1]) is Close
     if session.has_state and not is_closed:
         token = exchange.sessions.store.keep(session, exchange.caller)
+        if exchange.ended.is_set():  # No request can follow, so don't keep the write lock.
+            await exchange.sessions.store.drop(token)
         return JsonResponse(PipelineResponse(f"{exchange.node}.{token}", None, results))
     baton = None if is_closed else stateless_baton(*session.counters)
     await session.close()

@@ -70,10 +70,6 @@ class SqlSession:
         self._connection = cluster.connection()
         self._quota = quota
 
-    async def connect(self) -> None:
-        """Fail immediately if the node is starting or stopping. A statement would wait instead."""
-        await self._cluster.connect()
-
     async def prepare(self, sql: str, parameters: Parameters = None) -> Prepared:
         """Classify and encode exactly one statement."""
         size = len(sql) + len(parameters or ())

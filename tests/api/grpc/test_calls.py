@@ -71,5 +71,13 @@ async def test_charges_calls_to_quota(host: NodeServer, stub: Any) -> None:
     await stub.Execute(ExecuteRequest(sql="CREATE TABLE t(x)"))
 
 
+async def test_stopping_node_rejects_calls(host: NodeServer, stub: Any) -> None:
+    await stub.Execute(ExecuteRequest(sql="CREATE TABLE t(x)"))
+    await host.clients.drain_clients(0)
+    rejected = stub.Execute(ExecuteRequest(sql="INSERT INTO t VALUES (1)"))
+    assert await rejected.code() == grpc.StatusCode.UNAVAILABLE
+    assert (await rejected.trailing_metadata())["raftsql-outcome"] == "not-applied"
+
+
 def test_every_category_has_a_status_code() -> None:
     assert STATUS_CODES.keys() == set(Category)

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raftsql.server import web
 from raftsql.session.loopback import LoopbackStream
 from tests.api.http.client import execute
 from tests.api.http.test_limits import basic, request_of, sql_of
@@ -161,8 +162,9 @@ async def test_anonymous_connection_is_rejected_once_users_exist(
     ],
 )
 async def test_shutdown_error_distinguishes_reads_from_possible_writes(
-    tmp_path: Path, path: str, body: Any, code: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, body: Any, code: str
 ) -> None:
+    monkeypatch.setattr(web, "STOP_SECONDS", 0.1)
     async with AsyncExitStack() as after, served(tmp_path, "--http-sql") as node:
         connection = await after.enter_async_context(KeepAliveConnection(node))
         await connection.request("/query", {"sql": "CREATE TABLE t(a)"})
@@ -172,3 +174,12 @@ async def test_shutdown_error_distinguishes_reads_from_possible_writes(
         response = asyncio.create_task(connection.response())
     _, content = await response
     assert json.loads(content)["code"] == code
+
+
+async def test_transaction_that_begins_while_the_api_closes_is_rolled_back(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node, KeepAliveConnection(node) as connection:
+        await sql_of(node).close()
+        _, content = await connection.request("/v3/pipeline", pipeline(execute("BEGIN IMMEDIATE")))
+        await until(lambda: all(stream.is_idle for stream in node.host.clients.streams))
+        commit = pipeline(execute("COMMIT")) | {"baton": json.loads(content)["baton"]}
+        assert "404" in (await connection.request("/v3/pipeline", commit))[0][0]
