@@ -16,6 +16,7 @@ faults have ended, writers offer several times what a slow node can apply:
 from collections.abc import Callable, Sequence
 from enum import StrEnum, auto
 from itertools import permutations
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -70,6 +71,8 @@ class SlowFollowers:
         """The time that a slow node needs for a batch, in addition to that for its entries."""
         self.is_running = False
         self._written_at = 0
+        self._free_rate = inf
+        """The entries per microsecond of the steady load, if flow control didn't delay it."""
         self._writers: list[_Writer] = []
         fast = rng.sample(list(sim.processes), rng.choice([0, 0, 0, 1, 2]))
         self._mean_us = {
@@ -136,8 +139,12 @@ class SlowFollowers:
         elif self._delayed_ms() > delayed_ms:
             self._check_speed(mean_us, self._commit_index() - index, STEADY_MS * MS)
             sim.throttled = True
+        else:
+            self._free_rate = (self._commit_index() - index) / (sim.timeline.now - since)
 
     def _check_speed(self, mean_us: int, entries: int, elapsed_us: int) -> None:
+        if entries / elapsed_us > 0.9 * self._free_rate:
+            return  # A slow link and small batches can limit the writers more than any follower.
         share = entries * self._with_fixed_cost(mean_us) / elapsed_us
         assert share > 0.5, f"flow control: writes get {share:.0%} of the follower's speed"
 
