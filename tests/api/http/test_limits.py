@@ -58,7 +58,7 @@ def basic(user: str, password: str = PASSWORD) -> str:
 async def idle_charge(node: Served) -> int:
     """Return what the quota is charged for the API's in-process client when no request runs."""
     async with node.host.sql_sessions.open(None, "http") as session:
-        await session.connect()
+        await session.run("SELECT 1")
     return node.charged
 
 
