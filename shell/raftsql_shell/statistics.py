@@ -1,5 +1,6 @@
 """The tables of statement statistics and of activity, for the shell and the admin commands."""
 
+import re
 import textwrap
 from collections.abc import Iterator
 from operator import itemgetter
@@ -62,6 +63,16 @@ SQL_WIDTH: Final = 60
 MAX_SQL_CHARACTERS: Final = 160
 """The length beyond which a statement is shortened."""
 
+_OMISSIONS: Final = (
+    (r'\b\w+\.(?=["\w])|"\w+"\.|"', ""),
+    (r"(?i)\b(SELECT(?: DISTINCT)?) (?:(?! FROM |SELECT ).){30,}+(?= FROM )", r"\1 …"),
+    (r" ON \(\w+ = \w+\)| ON \w+ = \w+| (?:INNER|OUTER)(?= JOIN )", ""),
+)
+"""What ORMs spell out: qualifiers and quotes, lists of columns, and the details of joins."""
+
+FIRST_CALLS: Final = 10
+"""The number of calls that may take the slow path without a note, as new statements do."""
+
 NO_ACTIVITY: Final = "no statement is running, and no transaction or result is open"
 
 _STATES: Final = {"waiting": "waiting for lock", "locking": "holding lock"}
@@ -106,18 +117,18 @@ def notes(statement: StatementStatistics) -> Iterator[str]:
     if statement["slow"]:
         yield "slow: run `raftsql advise` to look for an index"
     calls = statement["slow_path_calls"]
-    if calls > statement["calls"] / 10:  # Any statement takes the slow path occasionally.
+    if calls > max(FIRST_CALLS, statement["calls"] / 10):  # Any statement takes it occasionally.
         yield f"slow path in {pluralize(calls, 'call')}: {statement['slow_path_reason']}"
     if seconds := round(statement["lock_idle_ms"] / 1000, 1):
         yield f"clients were then idle for {seconds} s, holding the write lock"
 
 
-def abbreviated(sql: str) -> str:
-    """Shorten a long statement, first by leaving out its columns, which ORMs list in full."""
-    if len(sql) > MAX_SQL_CHARACTERS and sql[:7].upper() == "SELECT " and " FROM " in sql:
-        sql = f"{sql[:7]}…{sql[sql.index(' FROM ') :]}"
-    half = MAX_SQL_CHARACTERS // 2
-    return sql if len(sql) <= MAX_SQL_CHARACTERS else f"{sql[: half - 1]}…{sql[-half:]}"
+def abbreviated(sql: str, limit: int = MAX_SQL_CHARACTERS) -> str:
+    """Shorten a long statement. It keeps its conditions longest, because they tell it apart."""
+    for pattern, replacement in _OMISSIONS:
+        if len(sql) > MAX_SQL_CHARACTERS:
+            sql = re.sub(pattern, replacement, sql)
+    return sql if len(sql) <= limit else f"{sql[: limit // 2 - 1]}…{sql[-(limit // 2) :]}"
 
 
 def folded(rows: list[Row]) -> Iterator[Row]:

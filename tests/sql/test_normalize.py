@@ -50,8 +50,8 @@ def test_long_statement_is_cut_without_showing_a_value() -> None:
 
 
 def test_hides_double_quoted_strings_but_not_names() -> None:
-    sql = 'SELECT "u"."x" AS "y" FROM "t" WHERE "a" = "secret" OR a IN ("b", "c")'
-    shown = 'SELECT "u"."x" AS "y" FROM "t" WHERE "a" = ? OR a IN (...)'
+    sql = 'SELECT "u"."x" AS "y" FROM "t" "u" WHERE "a" = "secret" OR a IN ("b", "c")'
+    shown = 'SELECT "u"."x" AS "y" FROM "t" "u" WHERE "a" = ? OR a IN (...)'
     assert hide_quoted_strings(normalize(sql), {"T", "A"}) == shown
 
 
