@@ -39,7 +39,7 @@ def _advice(runner: Runner, system: System, scenarios: list[plan.Scenario]) -> l
     url = f"--url={url_of(*endpoint.ports, user='root')}"
     output_of(*PROGRAM, "statements", "--reset", url)
     with closing(system.connect(endpoint)) as client, closing(use_database(client)):
-        for scenario in scenarios:
+        for scenario in scenarios * 2:  # A statement that ran only once gets no advice.
             scenario.workload.operation(client, Random(0), number=1)()
     printed = subprocess.check_output([*PROGRAM, "advise", "--json", url])
     return [change["sql"] for change in json.loads(printed)]

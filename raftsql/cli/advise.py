@@ -15,8 +15,9 @@ import apsw
 import msgspec
 
 from raftsql.advisor import report
+from raftsql.advisor.samples import Sample, StatementTotals
 from raftsql.advisor.search import Search
-from raftsql.advisor.trials import Sample, TrialDatabase
+from raftsql.advisor.trials import TrialDatabase
 from raftsql.backup.files import find_file_corruption
 from raftsql.cli import JSON, URL, add_arguments, interrupt_on_termination
 from raftsql.cli.cluster import other_databases_note, report_errors, warn_if_partial
@@ -50,9 +51,9 @@ def _advise(options: argparse.Namespace) -> int:
     admin = AdminClient(parse_and_prompt(options.url))
     response = admin.samples()
     warn_if_partial(response)
-    for line in other_databases_note(admin):
+    for line in [*response["notes"], *other_databases_note(admin)]:
         print(f"note: {line}", file=sys.stderr)
-    search = Search([_decoded(sample) for sample in response["samples"]])
+    search = Search([sample for message in response["samples"] for sample in _decoded(message)])
     try:
         if search.samples:
             with closing(_private_copy(admin, options.file)) as copy, ProgressLine() as progress:
@@ -73,9 +74,16 @@ def _advise(options: argparse.Namespace) -> int:
     return 0
 
 
-def _decoded(message: StatementSample) -> Sample:
-    call = msgspec.msgpack.decode(message["call"]) if message["call"] else ()
-    return Sample(message["sql"], message["calls"], message["total_ms"], *call)
+def _decoded(message: StatementSample) -> list[Sample]:
+    """Return the kept calls of a statement, or else one sample without a text."""
+    fields = message["sql"], message["calls"], message["rows"], message["total_ms"]
+    totals = StatementTotals(*fields, is_plain_insert=not message["kept"])
+    return [
+        Sample(totals, sql, *call)
+        for part in message["kept"]
+        for sql, calls in msgspec.msgpack.decode(part).items()
+        for call in calls
+    ] or [Sample(totals, "")]
 
 
 def _print(search: Search, *, as_json: bool) -> None:

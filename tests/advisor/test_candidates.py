@@ -2,19 +2,23 @@
 
 import pytest
 
-from raftsql.advisor.candidates import MAX_CANDIDATES, TableSchema, candidates
+from raftsql.advisor.candidates import Key, TableSchema, text_indexes
 
-COLUMNS = {name: name for name in ("id", "a", "b", "c", "d", "e", "known")}
+
+def table(name: str, columns: str, *indexes: Key) -> TableSchema:
+    quoted = {each.lower(): f'"{each}"' for each in columns.split()}
+    return TableSchema(name, quoted, '"id"', ['"id"'], list(quoted.values()), list(indexes), ())
+
+
 TABLES = {
-    "t": TableSchema("T", COLUMNS, "id", {"existing": (("known", False),)}),
-    "u": TableSchema("u", {"id": "id", "t_id": "t_id", "x": "X"}, "id", {}),
+    "t": table("T", "id a b c d e known", (('"known"', False), ('"a"', False))),
+    "u": table("u", "id t_id X"),
 }
 
 
 def indexes(sql: str) -> set[str]:
-    changes = candidates(sql, TABLES)
-    assert changes is not None
-    return {each.sql.partition(" ON ")[2].replace('"', "") for each in changes if each.index_name}
+    found = text_indexes(sql, TABLES, lambda *_: True)
+    return {each.sql.partition(" ON ")[2].replace('"', "") for each in found}
 
 
 @pytest.mark.parametrize(
@@ -33,8 +37,14 @@ def indexes(sql: str) -> set[str]:
         ),
         ("SELECT * FROM t JOIN u v ON v.t_id = t.id WHERE x = 1", {"u (X)", "u (t_id, X)"}),
         ("SELECT * FROM t WHERE EXISTS (SELECT 1 FROM u WHERE t_id = t.id)", {"u (t_id)"}),
-        ("UPDATE t SET a = 1 WHERE b = 2", {"T (b)"}),
-        ("UPDATE OR IGNORE t SET a = 1 WHERE b = 2", {"T (b)"}),
+        ("SELECT sum(b) FROM t WHERE a = 1", {"T (a)", "T (a, b)"}),
+        ("SELECT b, c, d, e FROM t WHERE a = 1", {"T (a)"}),
+        ("SELECT * FROM t WHERE a = 1 AND upper(t.b) = 'x'", {"T (a, UPPER(b))"}),
+        ("SELECT * FROM t WHERE json_extract(a, '$.k') = 1", {"T (JSON_EXTRACT(a, '$.k'))"}),
+        ("SELECT * FROM t WHERE a ->> 'k' > 1", {"T (a ->> 'k')"}),
+        ("SELECT CAST(a AS UNSIGNED BIG INT) FROM t WHERE a = 1", set()),
+        ("UPDATE t SET b = 1 WHERE b = 2", {"T (b)"}),
+        ("UPDATE OR IGNORE t SET b = 1 WHERE b = 2", {"T (b)"}),
         ("WITH w AS (SELECT id FROM u WHERE x < 3) DELETE FROM t WHERE a IN w", {"T (a)", "u (X)"}),
         ("SELECT a = 1 FROM t WHERE id = 1", set()),
         ("SELECT * FROM t WHERE known = 1", set()),
@@ -45,11 +55,31 @@ def test_derives_indexes(sql: str, expected: set[str]) -> None:
     assert indexes(sql) == expected
 
 
-def test_proposes_statistics_of_each_table_once() -> None:
-    changes = candidates("SELECT * FROM t, t AS other, u", TABLES) or []
-    assert [change.sql for change in changes] == ['ANALYZE "T"', 'ANALYZE "u"']
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "instr(a, 'secret')",
+        'instr(a, "secret")',
+        "instr(a, x'5ec2e7')",
+        "instr(a, ?)",
+        "abs(a - 1234)",
+        "a & 0x1234",
+        "a ->> 1234",
+        "a ->> 'secret@example.org'",
+        "'secret' ->> a",
+        'CAST(a AS "x)); DELETE FROM u; --")',
+        "hex(hex(hex(a)))",
+        "julianday(a)",
+        "json_set(a, '$.k', 'secret')",
+        "strftime('secret', a)",
+        "a + (SELECT max(x) FROM u)",
+    ],
+)
+def test_proposes_no_expression_that_could_show_a_value_or_do_harm(expression: str) -> None:
+    assert indexes(f"SELECT * FROM t WHERE {expression} = 1") == set()
 
 
-def test_limits_the_number_of_candidates() -> None:
-    conditions = " OR ".join(f"{name} = 1 OR {name} > 1" for name in COLUMNS)
-    assert len(indexes(f"SELECT * FROM t WHERE {conditions}")) == MAX_CANDIDATES - 1
+def test_expression_loses_its_comments() -> None:
+    assert indexes("SELECT * FROM t WHERE lower(a /* secret */) /* secret */ = 1") == {
+        "T (LOWER(a))"
+    }

@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from shutil import disk_usage
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import raftsql
-from raftsql.api.grpc.statements import merged
+from raftsql.api.grpc.statements import Reporter, merged
 from raftsql.cli import advise
+from raftsql.session.statistics import StatementTable
 from raftsql_driver.conninfo import parse
 from raftsql_proto.admin_pb2 import StatementSample
 from raftsql_shell.admin import AdminClient
@@ -43,7 +45,8 @@ def use(nodes: AdminCluster, url: str) -> None:
     with raftsql.connect(url, autocommit=True) as connection:
         connection.execute(f"CREATE TABLE t AS {ENDLESS} SELECT i a, i b FROM n LIMIT 50000")
         assert nodes.run("statements", "--reset", url=url).code == 0
-        connection.execute("SELECT a FROM t WHERE b = :b -- secret", {"b": "secret"})
+        for _ in range(2):
+            connection.execute("SELECT a FROM t WHERE b = :b -- secret", {"b": "secret"})
         connection.execute("""DELETE FROM t WHERE b IN ('secret', "secret", 5)""")
         connection.executemany("UPDATE t SET a = ? WHERE b = ?", [("secret", 7)] * 2)
         # sqlglot logs a warning about this statement.
@@ -83,10 +86,34 @@ def test_keeps_one_sample_of_a_statement_that_several_nodes_ran(nodes: AdminClus
     assert (sample["sql"], sample["calls"]) == ("SELECT ?", 3)
 
 
-def test_keeps_slowest_call_among_the_nodes() -> None:
-    times = {b"fast": 1, b"slow": 2, b"": 3}
-    parts = [StatementSample(sql="s", calls=1, max_ms=ms, call=call) for call, ms in times.items()]
-    assert [(each.calls, each.call) for each in merged(parts)] == [(3, b"slow")]
+def test_lists_a_script_and_needs_no_call_of_an_insert(nodes: AdminCluster) -> None:
+    with closing(nodes.connect()) as connection:
+        connection.execute("CREATE TABLE t(a)")
+        assert nodes.run("statements", "--reset").code == 0
+        connection.execute("INSERT INTO t VALUES (1)")
+        assert "Skipped" not in nodes.run("advise").out
+        connection.executescript("INSERT INTO t VALUES (2); UPDATE t SET a = 3")
+    assert "UPDATE t" in nodes.run("advise").out.partition("Skipped")[2]
+
+
+def test_keeps_the_calls_of_all_nodes() -> None:
+    parts = [StatementSample(sql="s", calls=1, rows=2, kept=[each]) for each in (b"a", b"b")]
+    assert list(merged(parts)) == [StatementSample(sql="s", calls=2, rows=4, kept=[b"a", b"b"])]
+
+
+@pytest.mark.parametrize("has_local_reads", [False, True])
+@pytest.mark.parametrize(("hours", "was_reset"), [(0, False), (0, True), (2, False)])
+async def test_notes_calls_that_the_node_cannot_know(
+    has_local_reads: bool, hours: int, was_reset: bool
+) -> None:
+    table = StatementTable()
+    if was_reset:
+        table.reset()
+    table.since_ms -= hours * 3_600_000
+    database = Mock(has_local_reads=has_local_reads, read_locally=AsyncMock(return_value=b"\x90"))
+    notes = " ".join((await Reporter(database, 0).samples(table)).notes)
+    is_young = not hours and not was_reset
+    assert ("local reads" in notes, "started" in notes) == (has_local_reads, is_young)
 
 
 def test_advises_database_in_url(nodes: AdminCluster) -> None:

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 import raftsql as client
+from raftsql.api.grpc.statements import _is_slow
+from raftsql.session.statistics import StatementRow
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
@@ -71,13 +73,24 @@ def test_sums_statements_over_nodes_and_marks_scans(nodes: AdminCluster) -> None
 def test_points_to_advise_only_for_slow_statement_with_a_plan(nodes: AdminCluster) -> None:
     slow = "SELECT sum(a.i * b.i) FROM t AS a, t AS b"
     with closing(nodes.connect()) as connection:
-        connection.execute(f"CREATE TABLE t AS {ENDLESS} SELECT i FROM n LIMIT 2000")
+        connection.execute(f"CREATE TABLE t AS {ENDLESS} SELECT i FROM n LIMIT 4000")
         assert nodes.run("statements", "--reset").code == 0
         connection.execute("CREATE TABLE u AS SELECT a.i FROM t AS a, t AS b WHERE b.i < 100")
         assert "raftsql advise" not in nodes.run("statements").out
         connection.execute(slow)
         assert [sql for sql, each in statements(nodes).items() if each["slow"]] == [slow]
         assert "raftsql advise" in nodes.run("statements").out
+
+
+@pytest.mark.parametrize(
+    ("calls", "seconds", "is_slow"),
+    [(1, 0.05, False), (2, 0.1, False), (1, 0.2, True), (50, 0.5, True)],
+)
+def test_first_call_alone_makes_no_statement_slow(
+    calls: int, seconds: float, is_slow: bool
+) -> None:
+    row = StatementRow("SELECT ?", "", calls=calls, seconds=seconds, slow_path_calls=1)
+    assert _is_slow(row) == is_slow
 
 
 def test_marks_scan_only_if_writer_misses_partial_index(nodes: AdminCluster) -> None:

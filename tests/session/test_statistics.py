@@ -1,18 +1,23 @@
 """The statement statistics of one node."""
 
 import tracemalloc
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from time import perf_counter
+from typing import Any
 
 import msgspec
 import pytest
 
 from raftsql.session import statistics
 from raftsql.session.statistics import StatementRow, StatementTable
+from raftsql.sql.commands import ExecuteMany, Many
+from raftsql.sql.normalize import normalize
 from raftsql_common import frames
 from raftsql_common.frames import Begin
 from raftsql_common.stored_types import Statement
+from raftsql_shell import completion
 from tests.session.stream_harness import StreamHarness, single_node_stage
 
 
@@ -29,6 +34,12 @@ def row_of(harness: StreamHarness, sql: str) -> StatementRow:
     metrics = harness.service.request_metrics
     metrics.record_completed()
     return metrics.statements.rows[sql]
+
+
+def kept(row: StatementRow) -> list[tuple[Any, ...]]:
+    """Return each kept call: its text, values, whether it held the lock, weight and kind."""
+    by_text = msgspec.msgpack.decode(row.samples())
+    return [(sql, *call) for sql, calls in by_text.items() for call in calls]
 
 
 def test_counts_calls_rows_and_errors(harness: StreamHarness) -> None:
@@ -59,7 +70,49 @@ def test_keeps_slowest_call_that_fits(
             patch.setattr("raftsql.session.metrics.perf_counter", lambda end=end: end)
             harness.execute(f"SELECT {hours}, ?", value)
             row = row_of(harness, "SELECT ?, ?")
-    assert msgspec.msgpack.decode(row.sample()) == ["SELECT 3, ?", ["b"], False]
+    assert row.slowest == ("SELECT 3, ?", msgspec.msgpack.encode(["b"]), False, 1)
+
+
+def test_usual_calls_share_what_the_slowest_leaves(
+    harness: StreamHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("raftsql.session.metrics.perf_counter", lambda: perf_counter() + 3600)
+        harness.execute("SELECT ?", "slowest")
+        assert kept(row_of(harness, "SELECT ?")) == [("SELECT ?", ["slowest"], False, 1, True)]
+    for number in range(70):
+        harness.execute("SELECT ?", number)
+    *usual, slowest = kept(row_of(harness, "SELECT ?"))
+    assert slowest == ("SELECT ?", ["slowest"], False, 1, False)
+    assert [(weight, is_usual) for *_, weight, is_usual in usual] == [(10, True)] * 7
+
+
+def usual_values(sql: str, calls: int) -> list[int]:
+    table = StatementTable()
+    row = table[sql]
+    while row.next_usual <= calls:
+        row.calls = row.next_usual
+        table.keep_usual(row, Statement(sql, [row.calls - 1]), is_under_lock=False)
+    return [values[0] for _, values, *_ in kept(row)]
+
+
+@pytest.mark.parametrize("calls", [10, 60, 6_000])
+def test_usual_calls_are_uniform_in_time_and_in_a_cycle(calls: int) -> None:
+    values = [each for number in range(300) for each in usual_values(f"SELECT a{number}", calls)]
+    for groups in Counter(v % 2 for v in values), Counter(v * 5 // calls for v in values):
+        assert max(groups.values()) < 1.25 * min(groups.values())
+    assert len(values) == 300 * statistics.MAX_USUAL_CALLS
+
+
+def test_same_calls_give_the_same_sample() -> None:
+    assert usual_values("SELECT ?", 1_000) == usual_values("SELECT ?", 1_000)
+
+
+def test_executemany_stands_for_all_its_executions() -> None:
+    table, sql = StatementTable(), "DELETE FROM s WHERE a = ?"
+    table[sql].calls = 1
+    table.keep_usual(table[sql], ExecuteMany(Many(sql, [[1], [2], [3]]), b""), is_under_lock=True)
+    assert kept(table[sql]) == [(sql, [1], True, 3, True)]
 
 
 @pytest.mark.parametrize(
@@ -74,7 +127,7 @@ def test_sample_says_whether_it_ran_under_the_lock(
     harness: StreamHarness, sql: str, begin: Begin, is_under_lock: bool
 ) -> None:
     harness.execute(sql, 7, begin=begin, transaction=int(begin is not Begin.NO))
-    assert msgspec.msgpack.decode(row_of(harness, sql).sample()) == [sql, [7], is_under_lock]
+    assert kept(row_of(harness, sql)) == [(sql, [7], is_under_lock, 1, True)]
 
 
 def test_later_page_keeps_the_parameters(harness: StreamHarness) -> None:
@@ -82,19 +135,38 @@ def test_later_page_keeps_the_parameters(harness: StreamHarness) -> None:
     page = harness.request(harness.run(sql, "[1, 2, 3]", page_rows=1))
     while page.cursor:
         page = harness.request(frames.Fetch(harness.next_id(), page.cursor, 1))
-    assert msgspec.msgpack.decode(row_of(harness, sql).sample()) == [sql, ["[1, 2, 3]"], False]
+    assert kept(row_of(harness, sql)) == [(sql, ["[1, 2, 3]"], False, 1, True)]
 
 
 def test_failed_call_is_no_sample(harness: StreamHarness) -> None:
     harness.execute("SELECT json(?)", "{")
-    assert row_of(harness, "SELECT json(?)").sample() == b""
+    assert kept(row_of(harness, "SELECT json(?)")) == []
     harness.execute("SELECT json(?)", "{}")
-    assert b"{}" in row_of(harness, "SELECT json(?)").sample()
+    assert b"{}" in row_of(harness, "SELECT json(?)").samples()
 
 
 def test_keeps_no_values_of_statement_without_a_plan(harness: StreamHarness) -> None:
     harness.execute("INSERT INTO s VALUES (?)", "secret")
-    assert row_of(harness, "INSERT INTO s VALUES (...)").sample() == b""
+    assert kept(row_of(harness, "INSERT INTO s VALUES (...)")) == []
+
+
+@pytest.mark.parametrize("sql", [completion.COLUMNS, completion.VIEWS, completion.FUNCTIONS])
+def test_query_on_the_schema_gets_no_advice(sql: str) -> None:
+    assert not StatementTable()[sql].has_plan
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "REPLACE INTO s VALUES (?)",
+        "INSERT OR REPLACE INTO s VALUES (?)",
+        "INSERT INTO s VALUES (?) ON CONFLICT DO UPDATE SET a = 2",
+        "SELECT a FROM s WHERE ? AND a IN (SELECT name FROM sqlite_schema)",
+    ],
+)
+def test_keeps_statement_that_no_stand_in_can_replace(harness: StreamHarness, sql: str) -> None:
+    harness.execute(sql, 1)
+    assert kept(row_of(harness, normalize(sql)))
 
 
 def test_later_pages_add_rows_but_no_calls(harness: StreamHarness) -> None:
@@ -204,12 +276,32 @@ def test_long_statements_use_bounded_memory() -> None:
     assert peak < 10 << 20
 
 
-def test_samples_count_toward_the_memory_limit() -> None:
-    table = StatementTable()
-    for number in range(statistics.MAX_ROWS):
+@pytest.mark.parametrize("in_text", [False, True])
+def test_samples_keep_the_memory_limit_and_favor_busy_statements(in_text: bool) -> None:
+    def use(name: str, calls: int) -> StatementRow:
         table.work = 0
-        statement = Statement(f"SELECT a{number}, ?", ["x" * 16_000])
-        table.set_example(table[statement.sql], statement, is_under_lock=False)
-    assert (
-        1 << 20 < sum(len(row.sample()) for row in table.rows.values()) < statistics.MAX_ROW_BYTES
-    )
+        row = table[sql := f"SELECT {name}, ?"]
+        for row.calls in range(1, calls + 1):
+            statement = Statement(sql, [f"{row.calls:16000}"])
+            if in_text:
+                statement = Statement(f"SELECT {name}, '{row.calls:\N{OWL}>2000}'")
+            table.keep_slowest(row, statement, is_under_lock=False)
+            if row.calls >= row.next_usual:
+                table.keep_usual(row, statement, is_under_lock=False)
+        return row
+
+    table = StatementTable()
+    tracemalloc.start()
+    try:
+        early = use("early", 100)
+        for number in range(200):
+            use(f"rare{number}", 3)
+        late = use("late", 100)
+        for row in table.rows.values():
+            row.samples()
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 0.5 < size / statistics.MAX_KEPT_BYTES < 1.15
+    assert len(table.rows) == 202
+    assert len(early.usual) == len(late.usual) == statistics.MAX_USUAL_CALLS

@@ -240,7 +240,8 @@ class AdminService(LeaderService):
         local = partial(self._reporter().samples, metrics.statements)
         parts, missing = await self.ask_all("Samples", request, local)
         samples = (sample for part in parts for sample in part.samples)
-        return admin_pb2.SamplesResponse(samples=merged(samples), missing=missing)
+        notes = sorted({note for part in parts for note in part.notes})
+        return admin_pb2.SamplesResponse(samples=merged(samples), missing=missing, notes=notes)
 
     async def ResetStatements(
         self, request: object, context: Context
