@@ -51,6 +51,6 @@ def _checked_dump(lines: Iterator[str]) -> Iterator[str]:
             digest.update(data := line.encode())
             held.write(data)
     raise DataError(
-        "the dump is damaged or was changed, so nothing was loaded. Use another copy, or delete its"
-        " first line if the change was intended"
+        "the dump is damaged, was edited, or had its line endings converted, so nothing was loaded."
+        " Use another copy, open it with newline='', or delete its first line if you edited it"
     )

@@ -66,7 +66,7 @@ class InsertRows(NamedTuple):
         batch: list[str] = []
         characters = 0
         for row in self.values:
-            text = f"\n({','.join(map(literal, row))})"
+            text = f"\n({','.join(map(_literal_without_cr, row))})"
             characters += len(text)
             if batch and (len(batch) == MAX_INSERT_ROWS or characters > INSERT_CHARACTERS):
                 yield f"{self.insert}{','.join(batch)};\n"
@@ -77,6 +77,15 @@ class InsertRows(NamedTuple):
 
 
 type Step = RunStatement | InsertRows
+
+
+def _literal_without_cr(value: Any) -> str:
+    """Return `literal(value)` without carriage returns, which `sqlite3` and `open()` would drop."""
+    if "\r" not in (sql := literal(value)):
+        return sql
+    # Backslashes are escaped too, so that every backslash in the result starts an escape.
+    escaped = sql.replace("\\", r"\/").replace("\r", r"\r")
+    return rf"replace(replace({escaped},'\r',char(13)),'\/','\')"
 
 
 def _reject(problem: str) -> None:
