@@ -132,7 +132,7 @@ def compute(
 ) -> Checksum:
     """Return the checksum of the connection's read view.
 
-    `on_step` is called after every `STEP_BYTES`, and may raise an exception to stop the work.
+    `on_step` is called after every `STEP_BYTES`, table and index. It may raise to stop the work.
     """
     assert connection.in_transaction, "a checksum needs a read transaction"
     tables = _cluster_checksums(connection) if cluster else {}
@@ -171,6 +171,7 @@ def _count_entries(connection: apsw.Connection, tree: str, on_step: Callable[[],
         read_bytes += page_bytes
         if read_bytes % STEP_BYTES == 0:
             on_step()
+    on_step()
     return entries
 
 
@@ -254,6 +255,7 @@ def _rows_checksum(source: Iterable[Sequence[Any]], on_step: Callable[[], None])
             buffer.clear()
             on_step()
     digest.update(buffer)
+    on_step()
     return TableChecksum(rows, digest.digest())
 
 

@@ -254,8 +254,21 @@ def test_detects_zeroed_page_of_index(tmp_path: Path, name: str) -> None:
         compute_checksum(apsw.Connection(str(path)))
 
 
+def test_takes_step_after_each_small_table_and_index() -> None:
+    connection = apsw.Connection(":memory:")
+    for number in range(10):
+        connection.execute(f"CREATE TABLE t{number}(a UNIQUE, b UNIQUE)")
+    steps: list[None] = []
+    with connection:
+        checksum.compute(connection, lambda: steps.append(None))
+    assert len(steps) >= 10 + 20
+
+
 def test_large_table_is_hashed_in_interruptible_steps(tmp_path: Path) -> None:
     connection = database(tmp_path / "left")
+    small: list[None] = []
+    with connection:
+        checksum.compute(connection, lambda: small.append(None))
     connection.execute(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40)"
         " INSERT INTO dense SELECT 'n', i, zeroblob(100000) FROM n"
@@ -263,7 +276,7 @@ def test_large_table_is_hashed_in_interruptible_steps(tmp_path: Path) -> None:
     with connection:
         pauses: list[None] = []
         checksum.compute(connection, lambda: pauses.append(None))
-        assert len(pauses) >= 9
+        assert len(pauses) >= len(small) + 9
         with pytest.raises(StopIteration):
             checksum.compute(connection, iter(()).__next__)
         assert checksum.compute(connection).tables["dense"].rows == 48
