@@ -76,6 +76,28 @@ def test_asks_before_destructive_statement(server: ShellServer, open_terminal: O
     terminal.type("y\r").see("2 rows changed")
 
 
+def test_unmarked_paste_is_not_asked(server: ShellServer, open_terminal: Open) -> None:
+    server.call(_run(server, "CREATE TABLE t AS SELECT 1 AS a"))
+    terminal = open_terminal(server.url, lines=80, columns=120)
+    terminal.type("BEGIN;\rDELETE FROM t;\rINSERT INTO t VALUES (41);\rCOMMIT;\r")
+    terminal.type("SELECT sum(a) + 1 AS answer FROM t;\r").see("│     42 │").prompted()
+    terminal.enter("DELETE FROM t;").see("[y/N]")
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "\x1b[200~DELETE FROM t;\rSELECT 1;\r\x1b[201~\r",
+        "DELETE FROM t;\r\n",
+        f"DELETE FROM t;\r{LEFT}",
+    ],
+    ids=["bracketed paste", "blank line", "escape sequence"],
+)
+def test_asks_if_no_text_follows(server: ShellServer, open_terminal: Open, keys: str) -> None:
+    server.call(_run(server, "CREATE TABLE t(a)"))
+    open_terminal(server.url, columns=120).type(keys).see("[y/N]")
+
+
 def test_ctrl_c_at_question_keeps_transaction(server: ShellServer, open_terminal: Open) -> None:
     server.call(_run(server, "CREATE TABLE t(a)"))
     terminal = open_terminal(server.url, lines=80, columns=120)
