@@ -317,15 +317,15 @@ def comparison_report(
     copies: Collection[NodeId] = (),
 ) -> dict[str, Any]:
     """Return the report for `raftsql verify`. Learners are compared, but don't count toward the
-    majority. Neither do `copies`, unless all voters have responded and no member differs."""
+    majority. Neither do `copies`, unless all agree, and only corrupted voters are missing."""
     known = {member.node: member.checksum for member in checksums if member.checksum is not None}
-    is_unanimous = known.keys() >= {*voters} and len({each.total for each in known.values()}) == 1
+    corrupted = [member.node for member in checksums if member.corrupted]
+    is_unanimous = {*known, *corrupted} >= {*voters} and len({c.total for c in known.values()}) == 1
     witnesses = [node for node in known if node in voters and (is_unanimous or node not in copies)]
     counts = Counter(known[node].total for node in witnesses)
     # The reference is the checksum with the most votes. The leader breaks a tie.
     order = sorted(known, key=lambda node: (-counts[known[node].total], node != leader))
     reference = known[order[0]] if order else None
-    corrupted = [member.node for member in checksums if member.corrupted]
     differences: dict[str | None, dict[str, Any]] = {}
     for node in order:
         mismatch = compare(known[order[0]], known[node])

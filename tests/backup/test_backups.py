@@ -260,6 +260,28 @@ def test_copy_has_no_vote_unless_all_voters_agree(
     assert repair_report(7, checksums, comparison) == expected
 
 
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ([1, 1], Comparison(7, [2, 3], [1])),
+        ([1, 2], None),
+        ([1, 1, 1, None], None),
+        ([1, 1, 1, 2], None),
+        ([1], None),
+        ([], None),
+    ],
+    ids=["agree", "differ", "voter down", "one differs", "two nodes", "one node"],
+)
+def test_copies_repair_corrupted_voter_if_all_others_agree(
+    rows: list[int | None], expected: Comparison | None
+) -> None:
+    checksums = node_checksums(None, *(checksum_with(t=n) if n else None for n in rows))
+    checksums[0] = checksums[0]._replace(corrupted=True)
+    voters = [member.node for member in checksums]
+    comparison = comparison_report(checksums, voters=voters, leader=1, copies=voters[1:])
+    assert repair_report(7, checksums, comparison) == expected
+
+
 def test_copies_do_not_outvote_learner() -> None:
     checksums = node_checksums(*[checksum_with(t=2)] * 3, checksum_with(t=1))
     assert not comparison_report(checksums, voters=[1, 2, 3], leader=1, copies=[2, 3])["majority"]
