@@ -16,6 +16,7 @@ from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, formatted
 from raftsql_shell.members import build_in, no_such_node
 from raftsql_shell.output import CommandError, confirm
+from raftsql_shell.reports import KEEP_OBSTACLES, keep_advice
 
 POLL_SECONDS: Final = 0.2
 
@@ -84,7 +85,7 @@ def _describe_other(name: str, report: InspectResponse | str) -> str:
         return f"\ndatabase {name}: could not be checked: {report}"
     if not _faulty(report):
         return f"\ndatabase {name}: {_advice(report)}"
-    advice = f"put /{name} in --url, and {_advice(report)}"
+    advice = f"put /{name} in --url: {_advice(report)}"
     return f"\ndatabase {name}:\n{_describe(report)}\n{advice}"
 
 
@@ -136,6 +137,7 @@ def _describe(report: InspectResponse) -> str:
     entries = {(n["applied_index"] or 0) + 1: n["statement"] for n in faulty if n["statement"]}
     lines += [f"entry {index}: {_printable(sql)}" for index, sql in sorted(entries.items())]
     lines += [f"node {node['node_id']}: {_printable(node['reason'] or '')}" for node in faulty]
+    lines += [f"node {n['node_id']}: an unconfirmed copy" for n in report["nodes"] if n["is_copy"]]
     return "\n".join(lines)
 
 
@@ -147,7 +149,8 @@ def _printable(text: str) -> str:
 def _advice(report: InspectResponse) -> str:
     if not _faulty(report):
         return "no node that responded needs a repair"
-    return f"choose whose data to keep with `raftsql repair --keep NODE`; see {REPAIR_RUNBOOK}"
+    states = {node["node_id"]: node["state"] for node in report["nodes"]}
+    return f"{keep_advice(states)}; see {REPAIR_RUNBOOK}"
 
 
 def _chosen_node(report: InspectResponse, keep: int) -> MemberDatabase:
@@ -155,10 +158,9 @@ def _chosen_node(report: InspectResponse, keep: int) -> MemberDatabase:
     node = next((n for n in report["nodes"] if n["node_id"] == keep), None)
     if node is None:
         raise no_such_node(keep, report["nodes"])
-    if node["state"] == "unreachable":
-        raise CommandError(f"node {keep} is unreachable; start it, or choose another node")
-    if node["state"] == "damaged":
-        raise CommandError(f"the data of node {keep} is damaged; choose another node")
+    if problem := KEEP_OBSTACLES.get(node["state"]):
+        states = {each["node_id"]: each["state"] for each in report["nodes"]}
+        raise CommandError(f"node {keep} {problem}; {keep_advice(states)}")
     return node
 
 

@@ -10,13 +10,9 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.cluster.leader_proxy import RetryLater
 from raftsql.raft.messages import NodeId
-from raftsql.replica.database import (
-    Database,
-    Health,
-    RepairStatus,
-    RequestError,
-)
+from raftsql.replica.database import Database, RepairStatus, RequestError
 from raftsql_common.stored_types import ErrorCode
+from raftsql_shell.reports import KEEP_OBSTACLES, keep_advice
 
 
 async def member_statuses(
@@ -54,21 +50,21 @@ async def describe_members(database: Database, files: FileTransfer) -> dict[str,
                 "reason": status.reason or None,
                 "statement": status.statement or None,
                 "discarded": status.discarded,
+                "is_copy": status.is_copy,
             }
         nodes.append(fields)
     return {"leader": database.group.leader or None, "nodes": nodes}
 
 
-def check_can_keep(node: NodeId, statuses: dict[NodeId, RepairStatus | None]) -> RepairStatus:
-    """Return the status of `node`. Raise CallRejected if its data can't be kept."""
-    if node not in statuses:
-        raise CallRejected(f"node {node} is not a member of the cluster")
-    status = statuses[node]
-    if status is None:
-        raise CallRejected(f"node {node} is unreachable; start it, or choose another node")
-    if status.health is Health.DAMAGED:
-        raise CallRejected(f"the data of node {node} is damaged; choose another node")
-    return status
+def check_can_keep(
+    node: NodeId, statuses: dict[NodeId, RepairStatus | None], base_index: int = 0
+) -> None:
+    """Raise CallRejected if `node` can't be kept. The leader's log begins after `base_index`."""
+    states = {n: "unreachable" if s is None else s.health.value for n, s in statuses.items()}
+    states |= {n: "behind" for n, s in statuses.items() if s and s.committed < base_index}
+    problem = KEEP_OBSTACLES.get(states[node]) if node in states else "is not a member"
+    if problem:
+        raise CallRejected(f"node {node} {problem}; {keep_advice(states)}")
 
 
 async def keep_data(database: Database, files: FileTransfer, node: NodeId) -> int:
@@ -76,12 +72,7 @@ async def keep_data(database: Database, files: FileTransfer, node: NodeId) -> in
 
     Raises CallRejected or RetryLater.
     """
-    status = check_can_keep(node, await member_statuses(database, files))
-    if status.committed < database.log.base_index:
-        raise CallRejected(
-            f"the log of node {node} ends before the leader's log begins, so it can't continue"
-            " from its own data; choose another node"
-        )
+    check_can_keep(node, await member_statuses(database, files), database.log.base_index)
     try:
         return await database.repair.keep_data(node)
     except RequestError as error:

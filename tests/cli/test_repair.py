@@ -95,6 +95,27 @@ def test_offers_no_plan_that_cannot_work(
     assert not scripted.choices
 
 
+@pytest.mark.parametrize(
+    ("states", "advice"),
+    [
+        (["damaged", "stuck", "unreachable", "healthy"], "node 2 or 4"),
+        (["damaged", "damaged"], "restore a backup"),
+        (["damaged", "unreachable"], "start the unreachable"),
+    ],
+)
+@pytest.mark.parametrize("flags", [[], ["--keep", "1"]], ids=["report", "refusal"])
+def test_names_nodes_that_can_be_kept(
+    states: list[str],
+    advice: str,
+    flags: list[str],
+    scripted: Cluster,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    scripted.before = states
+    assert main(["repair", *flags]) == 1
+    assert advice in "".join(capsys.readouterr())
+
+
 @pytest.mark.parametrize("node", ["0", "x", "9" * 30])
 def test_rejects_invalid_node_id(node: str, scripted: Cluster) -> None:
     with pytest.raises(SystemExit, match="2"):

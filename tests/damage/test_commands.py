@@ -1,5 +1,6 @@
 """What an operator sees of a damaged backup or dump, and of a node with a damaged page."""
 
+import json
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -111,19 +112,84 @@ def test_changed_dump_is_loaded_only_without_its_first_line(
     assert values(nodes) == ["edited"]
 
 
+def zero_root_page(nodes: AdminCluster, number: int, tree: str) -> None:
+    """Stop a node, zero the root page of a table or an index, and start the node again."""
+    nodes.wait_until_caught_up(number)
+    nodes.stop(number)
+    path = nodes.data(number) / "database.db"
+    with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
+        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = ?", (tree,)).get
+    overwrite(path, (page - 1) * PAGE, bytes(PAGE))
+    nodes.expect_errors("malformed")
+    nodes.start(number)
+    nodes.wait_until_caught_up(number)
+
+
+def grow_and_corrupt_leader(nodes: AdminCluster, count: int) -> None:
+    """Grow a cluster from node 1, so that the other nodes are copies. Then corrupt node 1."""
+    execute(nodes, CREATE)
+    assert nodes.run("compact").code == 0
+    for voters in range(2, count + 1):
+        new = nodes.add_node()
+        nodes.wait_for_leader(voters=voters)
+        nodes.wait_until_caught_up(new)
+    zero_root_page(nodes, 1, "t")
+    if nodes.leader() != 1:
+        assert nodes.run("transfer", "1").code == 0
+    nodes.wait_until(lambda: nodes.leader() == 1, "node 1 to lead")
+
+
+def inspect(nodes: AdminCluster) -> list[tuple[str, bool]]:
+    """Return each node's state in `raftsql repair`, and whether the node is a copy."""
+    report = json.loads(nodes.run("repair", "--json").out)
+    return [(node["state"], node["is_copy"]) for node in report["nodes"]]
+
+
+def test_copies_repair_corrupted_leader(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 1, "--log-tail-entries", "1") as nodes:
+        grow_and_corrupt_leader(nodes, 3)
+        report = nodes.verify()
+        assert (report["repaired"], len(report["copies"])) == ([1], 2)
+        nodes.wait_until(lambda: "repair finished" in nodes.log(1), "the repair")
+        assert stale_value(nodes.node(1).url) == "intact"
+        assert nodes.run("repair").code == 0
+
+
+def test_corrupted_node_cannot_be_kept_even_after_restart(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 1, "--log-tail-entries", "1") as nodes:
+        grow_and_corrupt_leader(nodes, 2)
+        assert nodes.verify()["repaired"] == []
+        nodes.kill(1)
+        nodes.start(1)
+        nodes.wait_until_caught_up(1)
+        assert inspect(nodes) == [("damaged", False), ("healthy", True)]
+        assert "unconfirmed copy" in nodes.run("repair").out
+        assert "corrupted" in nodes.run("status").out
+        copy = nodes.status(2)["node_id"]
+        refused = nodes.run("repair", "--keep", "1", "--yes")
+        assert (refused.code, f"node {copy}" in refused.err) == (1, True)
+        nodes.expect_errors(KEPT_DATA)
+        assert nodes.run("repair", "--keep", str(copy), "--yes").code == 0
+        assert [stale_value(nodes.node(number).url) for number in (1, 2)] == ["intact"] * 2
+
+
+def test_corrupted_single_node_serves_until_backup_is_restored(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
+        execute(nodes, f"{CREATE}; CREATE TABLE other(v)")
+        assert nodes.run("backup", tmp_path / "backup.db").code == 0
+        zero_root_page(nodes, 1, "other")
+        assert nodes.verify()["corrupted"] == [1]
+        assert "restore a backup" in nodes.run("repair", "--keep", "1", "--yes").err
+        assert values(nodes) == ["intact"]
+        assert nodes.run("restore", tmp_path / "backup.db", "--yes").code == 0
+        assert inspect(nodes) == [("healthy", False)]
+
+
 def test_zeroed_index_page_is_repaired(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         execute(nodes, CREATE)
-        nodes.wait_until_caught_up(victim := nodes.follower())
-        nodes.stop(victim)
-        path = nodes.data(victim) / "database.db"
-        with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
-            connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-            page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'i'").get
-        overwrite(path, (page - 1) * PAGE, bytes(PAGE))
-        nodes.expect_errors("i has a malformed page", DIVERGED_CHECKSUM)
-        nodes.start(victim)
-        nodes.wait_until_caught_up(victim)
+        zero_root_page(nodes, victim := nodes.follower(), "i")
         assert nodes.verify()["repaired"] == [victim]
         nodes.wait_until(lambda: "repair finished" in nodes.log(victim), "the repair")
         assert nodes.run("verify").code == 0

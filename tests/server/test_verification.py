@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, PropertyMock
 
 import pytest
 
@@ -68,10 +68,10 @@ def job_of(host: NodeServer) -> Job:
 async def begins_verification(host: NodeServer, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Return whether a periodic verification is due, without running it."""
     verify = AsyncMock(side_effect=RequestError(ErrorCode.NOT_LEADER, "declined"))
-    polled = Mock(wraps=host.database.repair.status)
+    polled = PropertyMock(return_value=False)
     with monkeypatch.context() as patches:
         patches.setattr(host.admin, "verify", verify)
-        patches.setattr(host.database.repair, "status", polled)
+        patches.setattr(type(host.database.repair), "is_in_progress", polled)
         await until(lambda: polled.call_count > 2)
     return verify.called
 
@@ -151,6 +151,14 @@ async def test_counts_indexes_of_large_database_once_a_day(
         await until(partial(lambda before: job_of(host).successes > before, job_of(host).successes))
     bodies = [THROTTLED if each else TABLES_ONLY for each in counts]
     assert [call.args[1] for call in verify.call_args_list] == bodies
+
+
+async def test_corrupted_leader_keeps_verifying(host: NodeServer, scans: Scans) -> None:
+    loop_of(host).stores.record_corruption("injected")
+    assert "injected" in str(host.status().problems)
+    scans.now += HOUR + 1
+    await until(lambda: job_of(host).successes)
+    assert "injected" not in str(host.status().problems)
 
 
 async def test_only_verification_with_indexes_confirms_copy(

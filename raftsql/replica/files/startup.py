@@ -9,8 +9,10 @@ so a database without a journal is also an error.
 
 import secrets
 import shutil
+import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -44,13 +46,22 @@ class Stores(msgspec.Struct):
     repair_record: RepairRecord
     shared: SharedDatabase | None = None
     """The access of other processes to the database, or None if local reads are disabled."""
+    _record_lock: threading.Lock = msgspec.field(default_factory=threading.Lock)
 
     @property
     def database(self) -> Path:
         return self.datadir.database
 
     def save_repair_record(self) -> None:
-        self.datadir.write_repair_record(self.repair_record)
+        with self._record_lock:
+            self.datadir.write_repair_record(self.repair_record)
+
+    def record_corruption(self, problem: str) -> None:
+        """Remember how the database is corrupted, or "" if it is intact. This is thread-safe."""
+        if self.repair_record.corruption != problem:
+            self.repair_record.corruption = problem
+            with suppress(OSError):  # A failing disk must not keep the node from reporting it.
+                self.save_repair_record()
 
 
 def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = None) -> Stores:

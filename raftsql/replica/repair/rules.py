@@ -15,10 +15,11 @@ conditions holds:
   Every other node gets stuck at the entry or before it, and fetches a snapshot that includes it.
 
 A node is *damaged* if a page checksum fails, or if a verification puts it in the minority. Its data
-is known to be wrong, so it fetches a snapshot from a healthy node.
+is known to be wrong, so it fetches a snapshot from a healthy node. A node that a verification has
+found corrupted is damaged too, but it keeps serving unless a majority has intact data.
 
 A snapshot has any damage of its source. A node that has installed one is therefore a *copy*, which
-has no vote until a verification finds it equal to a majority, or finds all nodes equal.
+has no vote until a verification finds it equal to a majority, or to all nodes that are readable.
 
 `Repair` holds this state. Its driver repeatedly collects the members' statuses, passes them to
 `next_action`, and carries out the result. The driver is `runner.py` in production, and the
@@ -152,7 +153,7 @@ class Repair:
     def status(self) -> RepairStatus:
         machine = self._replica.io.machine if self.fault is None else self._faulty
         record = self._record
-        health = self._replica.health
+        health = Health.DAMAGED if record.corruption else self._replica.health
         return RepairStatus(
             self._node.id,
             machine.applied.index,
@@ -160,7 +161,7 @@ class Repair:
             max(record.copied, record.keep_until),
             machine.kept_index,
             self._node.log.committed,
-            self.reason,
+            self.reason or record.corruption,
             self.lookahead.statement if health is Health.STUCK else "",
             tuple(machine.discarded),
             record.copied > record.confirmed,
@@ -206,7 +207,7 @@ class Repair:
             return None
         names = ", ".join(f"node {node}" for node in report.majority)
         reason = f"its data differs from the majority ({names}) at entry {index}"
-        return Fault(Health.DAMAGED, reason, report.majority)
+        return Fault(Health.DAMAGED, self._record.corruption or reason, report.majority)
 
     def confirm_copy(self, report: Comparison) -> bool:
         """Give this node its vote back if `report` confirms its data. Return whether to save."""

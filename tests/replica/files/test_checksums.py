@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from raftsql.replica.files.background_jobs import (
     CorruptionFound,
     NoChecksum,
 )
+from raftsql.sql.commands import TABLES_ONLY
 from tests.support.engine import Log
 
 
@@ -31,7 +33,7 @@ async def test_checksum_after_stop_is_rejected_without_blocking(database: Path) 
     """A VERIFY entry that is applied during shutdown must not block the state machine or make it
     fail.
     """
-    checksums = Checksums(BackgroundJobs())
+    checksums = Checksums(BackgroundJobs(), Mock())
     checksums.stop()
     checksums.begin(database, 1)
     with pytest.raises(NoChecksum, match="shutting down"):
@@ -39,7 +41,7 @@ async def test_checksum_after_stop_is_rejected_without_blocking(database: Path) 
 
 
 async def test_oldest_checksums_are_discarded(database: Path) -> None:
-    checksums = Checksums(BackgroundJobs())
+    checksums = Checksums(BackgroundJobs(), Mock())
     checksums.begin(database, 1)
     assert (await checksums.of(1)).tables["t"].rows == 0
     for index in range(2, MAX_CACHED_CHECKSUMS + 2):
@@ -53,7 +55,7 @@ async def test_oldest_checksums_are_discarded(database: Path) -> None:
 async def test_failed_checksum_can_be_retried(database: Path) -> None:
     """A diverged node asks for its checksum at the same index until the computation succeeds."""
     jobs = BackgroundJobs()
-    checksums = Checksums(jobs)
+    checksums = Checksums(jobs, Mock())
     jobs.cancel()
     checksums.begin(database, 1)
     with pytest.raises(NoChecksum):
@@ -77,9 +79,21 @@ def misplace_page(database: Path) -> None:
 
 async def test_malformed_table_is_reported_but_starts_no_repair_by_itself(database: Path) -> None:
     misplace_page(database)
-    checksums = Checksums(BackgroundJobs())
+    checksums = Checksums(BackgroundJobs(), Mock())
     checksums.begin(database, 1)
     with pytest.raises(CorruptionFound, match="malformed"):
         await checksums.of(1)
     assert checksums.corruption is None
+    checksums.stop()
+
+
+@pytest.mark.parametrize(("body", "expected"), [(b"", [""]), (TABLES_ONLY, [])])
+async def test_only_checksum_with_indexes_records_that_database_is_intact(
+    database: Path, body: bytes, expected: list[str]
+) -> None:
+    recorded: list[str] = []
+    checksums = Checksums(BackgroundJobs(), recorded.append)
+    checksums.begin(database, 1, body)
+    await checksums.of(1)
+    assert recorded == expected
     checksums.stop()
