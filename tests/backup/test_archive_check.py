@@ -33,7 +33,7 @@ async def compact(archived: ArchivedCluster) -> None:
     replica_loop.log_compaction.limits = LogLimits(tail_entries=0)
     log.retain_after(None)
     await log.compact()
-    await until(lambda: replica_loop.stores.journal.base == log.applied)
+    await until(lambda: replica_loop.stores.journal.base.index == log.base_index)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

@@ -110,7 +110,6 @@ async def test_compaction_is_overdue_only_after_a_long_write(server: NodeServer)
     assert not overdue_after(server, 5)
     assert overdue_after(server, 10) == {"log_compaction"}
     await loop.log_compaction.compact()
-    await asyncio.sleep(0)  # A quick checkpoint can return before its callback has run.
     assert not overdue_after(server, 1)
 
 

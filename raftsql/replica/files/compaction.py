@@ -10,6 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -98,23 +99,29 @@ class LogCompaction:
             self.compact()
 
     def compact(self) -> asyncio.Future[Copied | None] | None:
-        """Start a compaction, unless a compaction or a snapshot installation is in progress."""
+        """Start a compaction, unless a compaction or a snapshot installation is in progress.
+
+        The future resolves after the entries are discarded. It has None if the checkpoint failed.
+        """
         if self._compacting or self._node.installing is not None:
             return None
         self._compacting = True
-        future = self._checkpoints.make_durable()
-        future.add_done_callback(self._durable)
-        return future
+        finished: asyncio.Future[Copied | None] = asyncio.get_running_loop().create_future()
+        self._checkpoints.make_durable().add_done_callback(partial(self._durable, finished))
+        return asyncio.shield(finished)  # The compaction outlasts a canceled caller.
 
-    def _durable(self, done: asyncio.Future[Copied | None]) -> None:
+    def _durable(
+        self, finished: asyncio.Future[Copied | None], done: asyncio.Future[Copied | None]
+    ) -> None:
         self._compacting = False
-        if done.cancelled() or done.exception() is not None or self.stopped:
-            return
+        # The checkpoint runner has reported its own error.
+        copied = None if done.cancelled() or done.exception() else done.result()
         try:
-            if (copied := done.result()) is not None:
+            if copied is not None and not self.stopped:
                 self._discard(copied)
         except Exception as error:
             self._fail(error)
+        finished.set_result(copied)
 
     def _discard(self, copied: Copied) -> None:
         raft_log = self._node.log

@@ -3,7 +3,6 @@
 A restart stands for an election, and a copy of the data directory for a node that lags.
 """
 
-import asyncio
 import random
 import shutil
 import sqlite3
@@ -358,7 +357,6 @@ class Cluster:
         if not keep_unarchived:
             log.retain_after(None)
         await log.compact()
-        await asyncio.sleep(0)  # A quick checkpoint can return before its callback has run.
         await until(lambda: journal.base.index == log.base_index)
         if not self.is_reachable:
             self.ledger.add_hole(self.ledger.archived_ms, "compacted during an outage")
