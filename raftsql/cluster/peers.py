@@ -24,13 +24,7 @@ from raftsql.cluster.settings import ClusterSettings
 from raftsql.raft.membership import AddMember, Member, Membership, UpdateMember
 from raftsql.raft.messages import NO_NODE, Envelope, NodeId, Removed
 from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
-from raftsql.replica.database import (
-    MAX_HAND_OVER_SECONDS,
-    Database,
-    RequestError,
-    SoftwareRelease,
-    TransferFailed,
-)
+from raftsql.replica.database import Database, RequestError, SoftwareRelease, TransferFailed
 from raftsql.util.clock import wall_ms
 from raftsql.util.jobs import Job, Jobs
 from raftsql_proto import peers_pb2 as wire
@@ -171,8 +165,8 @@ class Peers:
                 self._reporting = self._jobs.run("address_report", self._report_address)
         self._update_links()
 
-    async def hand_over(self) -> None:
-        """Transfer leadership as soon as another voter can serve, up to a limit."""
+    async def hand_over(self, seconds: float) -> None:
+        """Transfer leadership as soon as another voter can serve. Keep trying for `seconds`."""
         group = self._group
         if group.membership.voters == [self._me.node]:
             return
@@ -180,7 +174,7 @@ class Peers:
         quorum_lost = self._jobs.spawn(wait_until_no_quorum(group, self._me.dialer))
         now = asyncio.get_running_loop().time
         term = 0
-        deadline = now() + MAX_HAND_OVER_SECONDS
+        deadline = now() + seconds
         # This node may lose leadership and win it again, because no other node can serve yet.
         while group.leads and group.term != term:
             term = group.term

@@ -59,6 +59,10 @@ class Reload(Struct, tag=True, frozen=True):
     settings: ServeSettings
 
 
+class Stop(Struct, tag=True, frozen=True):
+    hand_over_seconds: float
+
+
 class Copy(Struct, tag=True, frozen=True):
     """Copy the database, with all acknowledged writes, to `target`."""
 

@@ -19,7 +19,7 @@ def attempts_to_hand_over(terms: list[int]) -> int:
     peers = Peers(Mock(), Mock(), Mock(), Mock(spawn=lambda work: work.close() or Mock()))
     peers._group = group
     peers._me = Mock()
-    asyncio.run(peers.hand_over())
+    asyncio.run(peers.hand_over(600))
     return int(group.transfer_leadership.call_count)
 
 
