@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
+from inspect import isawaitable
 from typing import Any
 
 import pytest
@@ -10,9 +11,13 @@ import raftsql
 from raftsql_driver.errors import ProgrammingError
 from raftsql_driver.pool import AsyncConnectionPool, ConnectionPool
 from tests.driver.fake import FakeServer
-from tests.driver.test_pool import call_method
 
 INSERT = "INSERT INTO t VALUES (1)"
+
+
+async def finish(result: Any) -> None:
+    if isawaitable(result):
+        await result
 
 
 @pytest.fixture(autouse=True)
@@ -44,8 +49,8 @@ async def block(request: pytest.FixtureRequest, server: FakeServer) -> AsyncIter
 
 async def test_block_raises_if_close_has_discarded_a_write(server: FakeServer, block: Any) -> None:
     connection, end_block = block
-    await call_method(connection.execute, INSERT)
-    await call_method(connection.close)
+    await finish(connection.execute(INSERT))
+    await finish(connection.close())
     with pytest.raises(ProgrammingError, match="close"):
         await end_block()
     assert server.query("SELECT a FROM t") == []
@@ -56,18 +61,18 @@ async def test_block_succeeds_if_the_write_ended_before_close(
     server: FakeServer, block: Any, end: str, rows: list[Any]
 ) -> None:
     connection, end_block = block
-    await call_method(connection.execute, INSERT)
-    await call_method(getattr(connection, end))
-    await call_method(connection.close)
+    await finish(connection.execute(INSERT))
+    await finish(getattr(connection, end)())
+    await finish(connection.close())
     await end_block()
     assert server.query("SELECT a FROM t") == rows
 
 
 async def test_block_succeeds_if_close_has_ended_only_reads(block: Any) -> None:
     connection, end_block = block
-    await call_method(connection.execute, "BEGIN")
-    await call_method(connection.execute, "SELECT a FROM t")
-    await call_method(connection.close)
+    await finish(connection.execute("BEGIN"))
+    await finish(connection.execute("SELECT a FROM t"))
+    await finish(connection.close())
     await end_block()
 
 
