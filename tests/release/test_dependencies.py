@@ -19,7 +19,15 @@ def requirements(*lists: Iterable[object]) -> list[Requirement]:
 RUNTIME = requirements(
     PYPROJECT["project"]["dependencies"], *PYPROJECT["project"]["optional-dependencies"].values()
 )
-DEVELOPMENT = requirements(*PYPROJECT["dependency-groups"].values())
+UNPINNED_GROUPS = "imports", "release"
+"""The tools that the Makefile installs in a separate environment."""
+DEVELOPMENT = requirements(
+    *(
+        group
+        for name, group in PYPROJECT["dependency-groups"].items()
+        if name not in UNPINNED_GROUPS
+    )
+)
 
 
 def test_constraints_satisfy_pyproject() -> None:

@@ -231,9 +231,3 @@ def test_volatile_check_needs_batch_mode(value: str) -> None:
     assert "ADD CONSTRAINT" in offline_sql("raftsql://", "date(a) <= strftime('%F', b)")
     with pytest.raises(NotImplementedError, match="batch mode"):
         offline_sql("raftsql://", f"a <= {value}")
-
-
-def test_check_needs_batch_mode_with_old_sqlalchemy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sqlalchemy.__version__", "2.0.44")
-    with pytest.raises(NotImplementedError, match="batch mode"):
-        offline_sql("raftsql://")

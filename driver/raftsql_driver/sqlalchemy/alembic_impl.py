@@ -5,10 +5,8 @@ replaces the implementation for every SQLite dialect, so the class extends the p
 changes nothing for other drivers.
 """
 
-import re
-from typing import Any, Final
+from typing import Any
 
-import sqlalchemy
 from alembic.ddl.impl import DefaultImpl
 from sqlalchemy import CheckConstraint, Constraint
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
@@ -16,10 +14,6 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 from raftsql_driver.orm.check_constraints import is_volatile
 
 _SQLiteImpl: Any = DefaultImpl.get_by_dialect(SQLiteDialect())
-
-_REFLECTS_ADDED_CHECKS: Final = (2, 0, 45)
-"""The first version of SQLAlchemy that can reflect a check that isn't on a line of its own.
-With an earlier one, a check from ALTER TABLE would break every later batch operation."""
 
 
 class RaftsqlImpl(_SQLiteImpl):  # type: ignore[misc]
@@ -52,9 +46,8 @@ class RaftsqlImpl(_SQLiteImpl):  # type: ignore[misc]
         )
 
     def _can_add(self, constraint: Constraint) -> bool:
-        """Return whether later writes and migrations still work if ALTER TABLE adds a check."""
-        version = tuple(map(int, re.findall(r"\d+", sqlalchemy.__version__)))
-        if version < _REFLECTS_ADDED_CHECKS or not isinstance(constraint, CheckConstraint):
+        """Return whether later writes still work if ALTER TABLE adds a check."""
+        if not isinstance(constraint, CheckConstraint):
             return False
         options = {"literal_binds": True}
         sql = constraint.sqltext.compile(dialect=self.dialect, compile_kwargs=options)
