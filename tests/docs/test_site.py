@@ -1,6 +1,5 @@
 """Checks that the documentation site builds in strict mode and is self-contained."""
 
-import os
 import re
 import subprocess
 import sys
@@ -11,7 +10,7 @@ import pytest
 
 from tests.docs.markdown import ROOT, pages
 
-pytest.importorskip("material", reason="the docs dependency group is not installed")
+pytest.importorskip("zensical", reason="the docs dependency group is not installed")
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 RESOURCE_ATTRIBUTES = {
@@ -47,26 +46,69 @@ class ParsedPage(HTMLParser):
             self.resources.append(str(attributes[RESOURCE_ATTRIBUTES[tag]]))
 
 
+def copy_project(directory: Path) -> Path:
+    """Return a project whose docs/ a test may change. Zensical writes only inside its project."""
+    for path in ROOT.iterdir():
+        if path.name in ("docs", "zensical.toml"):
+            path.copy_into(directory)
+        elif path.name not in ("build", "site", ".cache", ".venv"):
+            (directory / path.name).symlink_to(path)
+    return directory
+
+
+def make_docs(project: Path) -> subprocess.CompletedProcess[str]:
+    """Run `make docs` with the environment that runs the tests."""
+    programs = Path(sys.executable).parent
+    command = ["make", "docs", f"BIN={programs}", "VENV=.venv", "--assume-old=.venv/.stamp"]
+    return subprocess.run(
+        command, cwd=project, capture_output=True, text=True, check=False, timeout=110
+    )
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, ParsedPage]:
-    directory = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet"]
-    result = subprocess.run(
-        [*command, "--site-dir", str(directory)],
-        cwd=ROOT, env={**os.environ, "NO_MKDOCS_2_WARNING": "1"}, capture_output=True, text=True,
-        check=False, timeout=110,
-    )  # fmt: skip
-    assert (result.returncode, result.stderr) == (0, "")
-    return {page: ParsedPage(page) for page in directory.rglob("*.html")}
+    project = copy_project(tmp_path_factory.mktemp("project").resolve())
+    result = make_docs(project)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return {page: ParsedPage(page) for page in (project / "site").rglob("*.html")}
 
 
-def test_every_page_is_built_and_in_navigation(site: dict[Path, ParsedPage]) -> None:
-    nav = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
+def test_every_page_is_built(site: dict[Path, ParsedPage]) -> None:
     built = {page.stem for page in site}
     for page in pages():
-        name = "index" if page.stem == "README" else page.stem.lower()
-        assert name in built
-        assert f"{name}.md" in nav
+        assert ("index" if page.stem == "README" else page.stem.lower()) in built
+
+
+def test_api_reference_is_generated(site: dict[Path, ParsedPage]) -> None:
+    anchors = set().union(*(page.anchors for page in site.values()))
+    assert {"raftsql.connect", "raftsql.django.read_barrier"} <= anchors
+
+
+@pytest.mark.parametrize(
+    ("target", "keyword"),
+    [("absent.md", "absent.md"), ("../../absent.py", "absent.py"), ("driver.md#absent", "anchor")],
+)
+def test_broken_link_fails_the_build(tmp_path: Path, target: str, keyword: str) -> None:
+    with (copy_project(tmp_path) / "docs/guides/shell.md").open("a") as page:
+        page.write(f"\n[A link]({target})\n")
+    result = make_docs(tmp_path)
+    assert result.returncode != 0
+    assert keyword in result.stderr
+
+
+def test_page_outside_the_navigation_fails_the_build(tmp_path: Path) -> None:
+    (copy_project(tmp_path) / "docs/guides/unlisted.md").write_text("# Unlisted\n")
+    result = make_docs(tmp_path)
+    assert result.returncode != 0
+    assert "guides/unlisted.md" in result.stderr
+
+
+def test_navigation_without_its_page_fails_the_build(tmp_path: Path) -> None:
+    config = copy_project(tmp_path) / "zensical.toml"
+    config.write_text(config.read_text().replace("nav = [", 'nav = ["absent.md",'))
+    result = make_docs(tmp_path)
+    assert result.returncode != 0
+    assert "absent.md" in result.stderr
 
 
 def test_site_links_are_valid(site: dict[Path, ParsedPage]) -> None:
