@@ -57,6 +57,80 @@ def create_django_package(session: Session) -> None:
     session.hooks["django-admin"] = run_with_both_settings
 
 
+DJANGO_SITE = {
+    "manage.py": """
+import os
+from django.core.management import execute_from_command_line
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+execute_from_command_line()
+""",
+    "shop/__init__.py": "",
+    "shop/models.py": """
+from django.db import models
+
+class Author(models.Model):
+    name = models.TextField()
+
+class Book(models.Model):
+    title = models.TextField()
+    author = models.ForeignKey(Author, models.CASCADE)
+""",
+    "shop/urls.py": """
+from django.urls import path
+from views import books
+
+urlpatterns = [path("books/", books)]
+""",
+}
+
+
+class DjangoSite:
+    """A site with the Django guide's settings, which the page's Python blocks then change."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        address, data = f"127.0.0.1:{free_port()}", str(session.directory / "node")
+        session.use_cluster([address])
+        session.substitutions["/var/lib/raftsql/data"] = data
+        session.serve(
+            f"raftsql serve --data-dir node --listen {address} --local-reads-group {os.getgid()}"
+        )
+        database = {"ENGINE": "raftsql.django", "NAME": f"raftsql://{address}/"}
+        session.names |= {
+            "DATABASES": {"default": database | {"ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}},
+            "MIDDLEWARE": ["raftsql.django.RetryMiddleware"],
+            "INSTALLED_APPS": ["shop"],
+            "ROOT_URLCONF": "shop.urls",
+            "ALLOWED_HOSTS": ["localhost"],
+            "SECRET_KEY": "only-for-tests",
+        }
+        (session.directory / "shop").mkdir()
+        for name, text in DJANGO_SITE.items():
+            (session.directory / name).write_text(text)
+        self.save_settings()
+        session.finish("python manage.py migrate --run-syncdb")
+        session.finish(
+            "raftsql -c \"INSERT INTO shop_author(id, name) VALUES (1, 'Ada')\""
+            " -c \"INSERT INTO shop_book(title, author_id) VALUES ('Notes', 1)\""
+        )
+        session.hooks["python manage.py shell"] = self.request_page
+
+    def save_settings(self) -> None:
+        settings = (f"{k} = {v!r}\n" for k, v in self.session.names.items() if k.isupper())
+        (self.session.directory / "shop/settings.py").write_text("".join(settings))
+
+    def request_page(self, session: Session, line: str) -> None:
+        """Wait for a local read, because a busy node's status file can be too old for one."""
+
+        def reads_locally() -> bool:
+            session.finish(line)
+            return session.output != "local reads: 0\n"
+
+        self.save_settings()
+        wait_until(reads_locally, "a local read")
+
+
 def local_node(session: Session) -> None:
     """Resolve the node's group and directory, because the page's code doesn't run in a shell."""
     session.substitutions["node1"] = str(session.directory / "node1")
@@ -456,6 +530,7 @@ def healthy_machines(session: Session) -> None:
 
 
 STARTS_OWN_NODES = (
+    DjangoSite,
     replaced_machine,
     running_machines,
     deleted_accounts,
@@ -470,6 +545,7 @@ Pages with such a setup don't need the shared cluster.
 
 SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/django.md": create_django_package,
+    "docs/guides/django-speed.md": DjangoSite,
     "docs/guides/fastapi.md": run_uvicorn_in_background,
     "docs/guides/from-postgresql.md": create_csv_export,
     "docs/guides/from-sqlite3.md": create_sqlite_file,
