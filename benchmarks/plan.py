@@ -80,6 +80,11 @@ def orm_page(shrink: int = 1) -> Scenario:
     return Scenario("orm-page", "Django page", page, (results.LOGIN, POSTGRESQL), 2)
 
 
+def orm_local_page(shrink: int = 1) -> Scenario:
+    """Return the same page with local reads."""
+    return replace(orm_page(shrink), name="orm-local-page", systems=(LOCAL, POSTGRESQL))
+
+
 def orm_reads(shrink: int = 1) -> Scenario:
     """Return the same page without a transaction, so that its reads can leave the leader."""
     page = Page(PEOPLE // shrink, is_atomic=False)
@@ -115,10 +120,15 @@ def orm_classes(shrink: int = 1) -> list[Scenario]:
 def orm_advised(shrink: int = 1) -> list[Scenario]:
     """Return the classes that need statistics, for a database that has followed its advice."""
     return [
-        replace(each, name=each.name.replace("skewed", "advised"), title=f"{each.title}, advised")
+        replace(each, name=advised_name(each.name), title=f"{each.title}, advised")
         for each in orm_classes(shrink)
         if each.name.startswith("orm-skewed")
     ]
+
+
+def advised_name(name: str) -> str:
+    """Return the name under which a class's results after the advice are stored, if it has any."""
+    return f"orm-advised-{name.removeprefix('orm-').removeprefix('skewed-')}"
 
 
 def client_scaling(tasks: int, shrink: int = 1) -> list[Scenario]:

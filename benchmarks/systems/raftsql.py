@@ -163,7 +163,9 @@ class LocalClient(Client):
         return cursor.fetchall()[0]
 
     def django_settings(self) -> dict[str, Any]:
-        return {**super().django_settings(), "OPTIONS": {"replica": self._replica}}
+        # At Django's default level, ATOMIC_REQUESTS would send the view's queries to the leader.
+        options = {"replica": self._replica, "isolation_level": "READ COMMITTED"}
+        return {**super().django_settings(), "OPTIONS": options}
 
 
 class AsyncClient(base.AsyncClient):

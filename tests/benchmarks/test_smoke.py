@@ -15,6 +15,7 @@ from benchmarks.availability.events import FULL_LOAD_EVENTS
 from benchmarks.difficult.events import EVENTS
 from benchmarks.results import (
     CONCURRENT,
+    LOCAL,
     LOGIN,
     LOGIN_CONCURRENT,
     LOOPBACK,
@@ -58,6 +59,7 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     assert results.median(plan.SWITCHOVER, LOOPBACK, RAFTSQL) is not None
     for scenario in plan.spread_reads(), plan.orm_reads(), plan.orm_page(), *plan.orm_classes():
         assert results.median(scenario.name, LOOPBACK, scenario.systems[0]) is not None
+    assert results.median(plan.orm_local_page().name, LOOPBACK, LOCAL) is not None
     assert all(results.median(each.name, LOOPBACK, LOGIN) for each in plan.orm_advised())
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
