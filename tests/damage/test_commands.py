@@ -186,6 +186,25 @@ def test_corrupted_single_node_serves_until_backup_is_restored(tmp_path: Path) -
         assert inspect(nodes) == [("healthy", False)]
 
 
+def test_corrupted_node_hands_out_no_copy_until_it_is_intact(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 1, "--log-tail-entries", "1") as nodes:
+        execute(nodes, CREATE)
+        assert nodes.run("backup", tmp_path / "intact.db").code == 0
+        assert nodes.run("compact").code == 0
+        zero_root_page(nodes, 1, "i")
+        assert nodes.verify()["corrupted"] == [1]
+        new = nodes.add_node()
+        nodes.wait_until(lambda: "a snapshot" in nodes.log(1), "an attempt to send a snapshot")
+        assert "cannot send a snapshot" in nodes.log(1)
+        assert "corrupted" in nodes.run("-c", f".backup '{tmp_path / 'corrupted.db'}'").err
+        nodes.stop(new)  # A restore would wait for it to catch up.
+        assert nodes.run("restore", tmp_path / "intact.db", "--yes").code == 0
+        nodes.start(new)
+        nodes.wait_for_leader(voters=2)
+        nodes.wait_until_caught_up(new)
+        assert nodes.run("verify").code == 0
+
+
 def test_zeroed_index_page_is_repaired(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         execute(nodes, CREATE)
