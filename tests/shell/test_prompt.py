@@ -90,8 +90,9 @@ def test_unmarked_paste_is_not_asked(server: ShellServer, open_terminal: Open) -
         "\x1b[200~DELETE FROM t;\rSELECT 1;\r\x1b[201~\r",
         "DELETE FROM t;\r\n",
         f"DELETE FROM t;\r{LEFT}",
+        "DELETE FROM t;\rn\r",
     ],
-    ids=["bracketed paste", "blank line", "escape sequence"],
+    ids=["bracketed paste", "blank line", "escape sequence", "early answer"],
 )
 def test_asks_if_no_text_follows(server: ShellServer, open_terminal: Open, keys: str) -> None:
     server.call(_run(server, "CREATE TABLE t(a)"))
