@@ -320,7 +320,8 @@ def comparison_report(
     majority. Neither do `copies`, unless all agree, and only corrupted voters are missing."""
     known = {member.node: member.checksum for member in checksums if member.checksum is not None}
     corrupted = [member.node for member in checksums if member.corrupted]
-    is_unanimous = {*known, *corrupted} >= {*voters} and len({c.total for c in known.values()}) == 1
+    has_heard_all = {*known, *corrupted} >= {*voters}  # An unreadable file contradicts no copy.
+    is_unanimous = has_heard_all and len({each.total for each in known.values()}) == 1
     witnesses = [node for node in known if node in voters and (is_unanimous or node not in copies)]
     counts = Counter(known[node].total for node in witnesses)
     # The reference is the checksum with the most votes. The leader breaks a tie.

@@ -97,3 +97,13 @@ async def test_only_checksum_with_indexes_records_that_database_is_intact(
     await checksums.of(1)
     assert recorded == expected
     checksums.stop()
+
+
+async def test_older_checksum_does_not_clear_a_newer_finding(database: Path) -> None:
+    recorded: list[str] = []
+    checksums = Checksums(BackgroundJobs(), recorded.append)
+    checksums.ended_index = 2
+    checksums.begin(database, 1)
+    await checksums.of(1)
+    assert recorded == []
+    checksums.stop()
