@@ -40,6 +40,8 @@ MAX_CANDIDATES: Final = 30
 MAX_FROM_TEXT: Final = 300
 """Maximum number of indexes from a statement's text to show to the planner."""
 
+_HARMFUL: Final = "what helps it would slow other calls too much"
+
 type Measurements = dict[Sample, Measurement]
 
 
@@ -154,16 +156,12 @@ class Search:
 
         Undoing one change alone would hide a loss that either of two indexes causes.
         """
-
-        def causes(sample: Sample) -> list[Candidate]:
-            found = [
-                c for c, a in self.advice.items() if a.before[sample].plan != a.after[sample].plan
-            ]
-            return found or list(self.advice)
-
-        return [
-            each for each in much_slower(self.original, self.current) if candidate in causes(each)
-        ]
+        found = []
+        for sample in much_slower(self.original, self.current):
+            causes = [c for c, (_, a, b) in self.advice.items() if a[sample].plan != b[sample].plan]
+            if candidate in causes or not causes:
+                found.append(sample)
+        return found
 
     def _measure_statement(self, database: TrialDatabase, statement: StatementTotals) -> None:
         measured = [self._measure(database, s) for s in self.samples[statement] if s.sql]
@@ -201,7 +199,7 @@ class Search:
             harmless = [c for c in ties if not much_slower(self.current, self._trials[c])]
             self._adopt(database, (harmless or ties)[0])
         elif helpful:
-            self.verdicts[statement] = "what helps it would slow other calls too much"
+            self.verdicts[statement] = _HARMFUL
         elif indexes := sum(bool(change[0].index_name) for change in changes):
             self.verdicts[statement] = f"no index was found, in {pluralize(indexes, 'trial')}"
         else:
@@ -225,12 +223,10 @@ class Search:
         changes = list[Change]()
         for sample in {self.current[each].plan: each for each in samples}.values():
             indexes = {index for table in tables for index in column_indexes(table)}
-            indexes.update(
-                islice(text_indexes(sample.sql, self._tables, database.is_common), MAX_FROM_TEXT)
-            )
-            changes += database.planner.wanted(
-                sample, sorted(indexes, key=lambda i: (len(i.sql), i))
-            )
+            from_text = text_indexes(sample.sql, self._tables, database.is_common)
+            indexes.update(islice(from_text, MAX_FROM_TEXT))
+            shortest_first = sorted(indexes, key=lambda index: (len(index.sql), index))
+            changes += database.planner.wanted(sample, shortest_first)
         statistics = [(Candidate(f"ANALYZE {quoted(each.name)}", each.name),) for each in tables]
         return [*dict.fromkeys(changes)][:MAX_CANDIDATES] + statistics[:MAX_CANDIDATES]
 
@@ -299,12 +295,13 @@ class Search:
                         without[sample] = self._remeasure(database, sample, plan, limit)
             except SampleFailed:
                 continue
-            protected = {*much_slower(self.original, without)} & {
-                *much_slower(self.current, without)
-            }
-            if protected or (benefit(without, self.current) > 0 and _helped(without, self.current)):
+            helped = _helped(without, self.current)
+            harmed = set(much_slower(self.original, without))
+            is_remedy = not harmed.isdisjoint(much_slower(self.current, without))
+            if is_remedy or (helped and benefit(without, self.current) > 0):
                 self.advice[candidate] = advice._replace(before=without, after=self.current)
             else:
                 database.apply(undo)
                 del self.advice[candidate]
+                self.verdicts |= dict.fromkeys(helped, _HARMFUL)
                 self.current = without
