@@ -203,7 +203,7 @@ class Search:
         elif indexes := sum(bool(change[0].index_name) for change in changes):
             self.verdicts[statement] = f"no index was found, in {pluralize(indexes, 'trial')}"
         else:
-            self.verdicts[statement] = "no index was tried, because none would change its plan"
+            self.verdicts[statement] = "no index was tried, because no candidate changes its plan"
 
     def _helpful(
         self, database: TrialDatabase, changes: list[Change], slow: list[Sample]
