@@ -9,6 +9,7 @@ from typing import Final
 from raftsql.cli import JSON, URL, YES, Flags, add_arguments
 from raftsql.cli.cluster import positive_number, report_errors
 from raftsql.cli.health import REPAIR_RUNBOOK
+from raftsql.cluster.keep_advice import KEEP_OBSTACLES, keep_advice
 from raftsql_common.routing import MAIN
 from raftsql_proto.responses import InspectResponse, MemberDatabase
 from raftsql_shell.admin import AdminClient
@@ -16,7 +17,6 @@ from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, formatted
 from raftsql_shell.members import build_in, no_such_node
 from raftsql_shell.output import CommandError, confirm
-from raftsql_shell.reports import KEEP_OBSTACLES, keep_advice
 
 POLL_SECONDS: Final = 0.2
 

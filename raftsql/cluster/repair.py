@@ -8,11 +8,11 @@ from typing import Any
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.file_transfer import FileTransfer
+from raftsql.cluster.keep_advice import KEEP_OBSTACLES, keep_advice
 from raftsql.cluster.leader_proxy import RetryLater
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import Database, RepairStatus, RequestError
 from raftsql_common.stored_types import ErrorCode
-from raftsql_shell.reports import KEEP_OBSTACLES, keep_advice
 
 
 async def member_statuses(

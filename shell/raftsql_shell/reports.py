@@ -3,7 +3,7 @@
 This module doesn't import grpcio, so the shell can load its commands without it.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 
 from raftsql_proto.responses import DatabaseSummary, VerifyResponse, WriteLockHolder
@@ -12,13 +12,6 @@ from raftsql_shell.formats import Row
 NO_LEADER: Final = "no leader is known; is a majority of the nodes running?"
 
 _UNDECIDED: Final = "see docs/operations/runbooks/divergence.md"
-
-KEEP_OBSTACLES: Final = {
-    "unreachable": "is unreachable",
-    "damaged": "is damaged, and the other nodes would copy the damage",
-    "behind": "can't continue from its own data, because its log ends before the leader's begins",
-}
-"""The states in which `repair --keep` refuses a node, with the reasons."""
 
 DATABASE_COLUMNS: Final = ("name", "id", "leader", "size", "problem")
 
@@ -103,11 +96,3 @@ def verdict(report: VerifyResponse) -> str:
     if not report["complete"]:
         return "the nodes that responded are equal, but some nodes could not be checked"
     return "all nodes are equal"
-
-
-def keep_advice(states: Mapping[int, str]) -> str:
-    """Name the nodes that `repair --keep` accepts, given the state of each member."""
-    if nodes := [str(node) for node in sorted(states) if states[node] not in KEEP_OBSTACLES]:
-        return f"keep the data of node {' or '.join(nodes)} with `raftsql repair --keep NODE`"
-    start = "start the unreachable nodes, or " if "unreachable" in states.values() else ""
-    return f"no node's data can be kept, so {start}restore a backup"
