@@ -427,7 +427,7 @@ def slow_page(session: Session) -> None:
             " INSERT INTO invoice(id, reference) SELECT i, 'R' || i FROM n"
         )
         AdminClient(parse(url)).reset_statements()
-        for number in range(10):
+        for number in range(20):  # The first ten calls get no note about the slow path.
             connection.execute("SELECT * FROM invoice WHERE reference = ?", (f"R{number}",))
             connection.execute("SELECT name FROM customer WHERE id = ?", (number,))
 
