@@ -34,8 +34,13 @@ def find_anomalies(history: list[Transaction], cluster: Any) -> Iterator[Anomaly
     with closing(sqlite3.connect(":memory:", isolation_level=None, cached_statements=0)) as oracle:
         oracle.executescript(f"PRAGMA foreign_keys = ON; {SCHEMA}")
         add_functions(oracle)
-        yield from _check_results(oracle, serial, [each for each in history if not each.writes])
+        yield from _check_results(oracle, serial, list(filter(_is_checked_reader, history)))
         yield from _check_final_state(oracle, cluster)
+
+
+def _is_checked_reader(each: Transaction) -> bool:
+    """A holder of the write lock may see a commit that is later lost, but then it can't commit."""
+    return not each.writes and (each.outcome is Outcome.COMMITTED or not each.follows_conflict)
 
 
 def _check_outcomes(history: list[Transaction], serial: list[Transaction]) -> Iterator[Anomaly]:

@@ -43,6 +43,8 @@ class Transaction:
     level: str
     writes: bool
     began_at: int
+    follows_conflict: bool = False
+    """Whether the connection's previous transaction had a conflict, so this one locks first."""
     locked_at: float = math.inf
     """When the application learned that it held the write lock."""
     commit_called_at: float = math.inf

@@ -84,10 +84,13 @@ class Simulation(World):
     def _run_client(self, client: int) -> None:
         connection = self.connect(timeout=choose(self.rng, {2: 1, 30: 3}))
         add_functions(connection)
+        error = ""
         for number in range(TRANSACTIONS // CLIENTS):
             transaction = RandomTransaction(self, connection, f"{client}.{number}")
             seen = self._running[getcurrent()] = transaction.seen
+            seen.follows_conflict = error == "SerializationFailure"
             transaction.run()
+            error = seen.error
             self.history.append(seen)
             self.counts.update(["transactions", f"{seen.outcome.value} {seen.error}".strip()])
 

@@ -15,8 +15,9 @@ MAX_SEEDS = 30
 """The number of seeds within which an injected bug must appear."""
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, 2, 292])
 def test_history_has_no_anomaly(seed: int) -> None:
+    """With the last seed, a reader that holds the write lock sees a commit that is then lost."""
     anomalies, counts = simulate(seed)
     assert not anomalies
     assert counts["committed"] > TRANSACTIONS / 4
